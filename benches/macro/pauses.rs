@@ -260,10 +260,10 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
         Ok(())
     })?;
     fixture.measure_read_and_write_stalls("snapshot", || {
-        Ok(fixture.store.create_checkpoint(&dir.path().join("copy"))?)
+        Ok(fixture.store.create_database_checkpoint(&dir.path().join("copy"))?)
     })?;
 
-    // A third of the targets go stale and are then deleted.
+    // The series of a third of the scrape targets go stale and are then deleted.
     let stale_series = series / 3 / SERIES_PER_TARGET * SERIES_PER_TARGET;
     fixture.advance_simulated_time(MINUTE);
     fixture.measure_read_and_write_stalls("a third ends", || {

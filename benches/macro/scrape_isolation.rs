@@ -61,15 +61,15 @@ fn build_mock_target_responses() -> Result<Responses> {
     })
 }
 
-async fn accept_connections(listener: TcpListener, responses: Arc<Responses>) {
+async fn accept_mock_target_connections(listener: TcpListener, responses: Arc<Responses>) {
     while let Ok((stream, _)) = listener.accept().await {
         let responses = Arc::clone(&responses);
         // Ignore connection errors: the scraper is expected to disconnect from a hostile target.
-        tokio::spawn(async move { drop(serve_connection(stream, &responses).await) });
+        tokio::spawn(async move { drop(serve_mock_scrape_target_connection(stream, &responses).await) });
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, responses: &Responses) -> std::io::Result<()> {
+async fn serve_mock_scrape_target_connection(mut stream: TcpStream, responses: &Responses) -> std::io::Result<()> {
     const ENDLESS_BODY_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
     let mut request = Vec::new();
     loop {
@@ -132,13 +132,13 @@ fn query_sample_values(node: &Server, selector: &str) -> Result<Vec<f64>> {
     values.map(|pair| pair[1].as_str().context("a value")?.parse().context("a number")).collect()
 }
 
-async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
+async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()> {
     let responses = Arc::new(build_mock_target_responses()?);
     let mut addresses = Vec::new();
     for _ in 0..HEALTHY_TARGETS + HOSTILE_TARGETS {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         addresses.push(listener.local_addr()?);
-        tokio::spawn(accept_connections(listener, Arc::clone(&responses)));
+        tokio::spawn(accept_mock_target_connections(listener, Arc::clone(&responses)));
     }
     let (healthy, hostile) = addresses.split_at(HEALTHY_TARGETS);
 
@@ -233,5 +233,5 @@ fn main() -> Result<()> {
         default_path.display().to_string()
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(run_benchmark(&binary, seconds))
+    runtime.block_on(run_scrape_isolation_benchmark(&binary, seconds))
 }

@@ -5,11 +5,11 @@
 
 use std::hint::black_box;
 
-use chunk::{Encoder, decode_values};
+use chunk::{Encoder, decode_float_column};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
-use storage::page::{MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, compact_pages};
+use storage::page::{MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, compact_storage_pages};
 
 /// A deterministic random number generator (splitmix64), so that every run gets the same values.
 struct SplitMix64(u64);
@@ -29,7 +29,7 @@ impl SplitMix64 {
 }
 
 /// Generates a column of `rows` values that follow the pattern `kind`.
-fn generate_column(kind: &str, rows: usize, rng: &mut SplitMix64) -> Vec<f64> {
+fn generate_sample_values_with_pattern(kind: &str, rows: usize, rng: &mut SplitMix64) -> Vec<f64> {
     let mut sum = rng.random_below(100_000) as f64;
     (0..rows)
         .map(|_| match kind {
@@ -58,12 +58,12 @@ fn generate_column(kind: &str, rows: usize, rng: &mut SplitMix64) -> Vec<f64> {
 
 const KINDS: [&str; 6] = ["constant", "counter", "rare counter", "bytes", "seconds", "ratio"];
 
-fn bench_columns(c: &mut Criterion) {
+fn bench_float_column_encoding(c: &mut Criterion) {
     let mut group = c.benchmark_group("columns");
     for rows in [32, 480] {
         for kind in KINDS {
             let mut rng = SplitMix64(1);
-            let values: Vec<Vec<f64>> = (0..64).map(|_| generate_column(kind, rows, &mut rng)).collect();
+            let values: Vec<Vec<f64>> = (0..64).map(|_| generate_sample_values_with_pattern(kind, rows, &mut rng)).collect();
             group.throughput(Throughput::Elements(64 * rows as u64));
 
             let mut encoder = Encoder::new();
@@ -72,7 +72,7 @@ fn bench_columns(c: &mut Criterion) {
                 b.iter(|| {
                     bytes.clear();
                     for values in &values {
-                        encoder.encode_values(black_box(values), &mut bytes);
+                        encoder.encode_float_column(black_box(values), &mut bytes);
                     }
                 });
             });
@@ -82,7 +82,7 @@ fn bench_columns(c: &mut Criterion) {
                 .iter()
                 .map(|values| {
                     let mut bytes = Vec::new();
-                    encoder.encode_values(values, &mut bytes);
+                    encoder.encode_float_column(values, &mut bytes);
                     bytes
                 })
                 .collect();
@@ -91,7 +91,7 @@ fn bench_columns(c: &mut Criterion) {
                 b.iter(|| {
                     for bytes in &encoded {
                         out.clear();
-                        decode_values(black_box(bytes), rows, &mut out).expect("an encoded column decodes");
+                        decode_float_column(black_box(bytes), rows, &mut out).expect("an encoded column decodes");
                     }
                 });
             });
@@ -101,14 +101,14 @@ fn bench_columns(c: &mut Criterion) {
 }
 
 /// Builds a page of 64 series with mixed value patterns, starting at row `first_row`.
-fn build_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8> {
+fn build_storage_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8> {
     let mut rng = SplitMix64(first_row.unsigned_abs());
     let timestamps: Vec<i64> =
         (first_row..).take(rows).map(|row| 1_700_000_000_000 + 15_000 * row + row % 7).collect();
 
     builder.begin_page(PageMeta::for_in_order_samples(LogIndex(first_row.unsigned_abs())));
     for slot in 0..64 {
-        let values = generate_column(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
+        let values = generate_sample_values_with_pattern(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
         builder
             .add_series(&SeriesInput {
                 slot,
@@ -124,10 +124,10 @@ fn build_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8>
     bytes
 }
 
-fn bench_pages(c: &mut Criterion) {
+fn bench_storage_pages(c: &mut Criterion) {
     let mut group = c.benchmark_group("pages");
     let mut builder = PageBuilder::new();
-    let bytes = build_page(0, 480, &mut builder);
+    let bytes = build_storage_page(0, 480, &mut builder);
 
     group.throughput(Throughput::Elements(480 * 64));
     let mut scratch = PageScratch::new();
@@ -154,7 +154,7 @@ fn bench_pages(c: &mut Criterion) {
     });
 
     group.throughput(Throughput::Elements(480 * 64));
-    let small_pages: Vec<Vec<u8>> = (0..15).map(|n| build_page(32 * n, 32, &mut builder)).collect();
+    let small_pages: Vec<Vec<u8>> = (0..15).map(|n| build_storage_page(32 * n, 32, &mut builder)).collect();
     group.bench_function("merge 15 pages of 32 rows", |b| {
         b.iter_batched(
             || {
@@ -166,7 +166,7 @@ fn bench_pages(c: &mut Criterion) {
             |readers| {
                 let inputs: Vec<_> = readers.iter().map(|page| MergeInput { page, masks: &[] }).collect();
                 let mut size = 0;
-                compact_pages(&inputs, 480, |bytes, _| size += bytes.len()).expect("pages just built");
+                compact_storage_pages(&inputs, 480, |bytes, _| size += bytes.len()).expect("pages just built");
                 size
             },
             BatchSize::SmallInput,
@@ -175,5 +175,5 @@ fn bench_pages(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, bench_columns, bench_pages);
+criterion_group!(benches, bench_float_column_encoding, bench_storage_pages);
 criterion_main!(benches);

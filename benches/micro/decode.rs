@@ -3,7 +3,7 @@
 
 use benches::generate::{Generator, WorkloadShape};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use formats::remote_write::decode_v1;
+use formats::remote_write::decode_remote_write_v1;
 use formats::text::{Entry, Parser, TextFormat};
 use model::TenantId;
 use std::hint::black_box;
@@ -19,7 +19,7 @@ fn bench_remote_write(c: &mut Criterion) {
     };
     let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
     let bodies: Vec<Vec<u8>> =
-        requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();
+        requests.iter().map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default()).collect();
     let samples: u64 = requests.iter().map(|r| r.samples).sum();
 
     let mut group = c.benchmark_group("remote_write_v1");
@@ -27,7 +27,7 @@ fn bench_remote_write(c: &mut Criterion) {
     group.bench_function("snappy", |b| {
         b.iter(|| {
             for request in &requests {
-                let _ = black_box(formats::snappy::decompress(&request.body, 32 << 20));
+                let _ = black_box(formats::snappy::decompress_snappy_block(&request.body, 32 << 20));
             }
         });
     });
@@ -39,7 +39,7 @@ fn bench_remote_write(c: &mut Criterion) {
     group.bench_function("copy_and_decode", |b| {
         b.iter(|| {
             for body in &bodies {
-                let _ = black_box(decode_v1(body.clone(), TenantId::anonymous()));
+                let _ = black_box(decode_remote_write_v1(body.clone(), TenantId::anonymous()));
             }
         });
     });

@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use engine::{EvalContext, distribute, evaluate};
+use engine::{EvalContext, distribute, evaluate_promql_query};
 use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
 use model::{Failure, Labels, MetricMetadata, StepGrid, TenantId, TimeRange};
 use promql::{ParseOptions, parse};
@@ -93,7 +93,7 @@ fn generate_in_memory_counter_series() -> InMemorySource {
     InMemorySource((0..SERIES).map(generate_series).collect())
 }
 
-fn bench_evaluation(c: &mut Criterion) {
+fn bench_promql_evaluation(c: &mut Criterion) {
     let source = generate_in_memory_counter_series();
     let range = StepGrid::for_range_query(600_000, (SAMPLES - 1) * 15_000, 60_000);
     let instant = StepGrid::for_instant_query((SAMPLES - 1) * 15_000);
@@ -123,7 +123,7 @@ fn bench_evaluation(c: &mut Criterion) {
                         is_instant: kind == "instant",
                         ..EvalContext::for_range_query(TenantId::anonymous(), grid.last_step_time(), budget)
                     };
-                    black_box(evaluate(&expr, grid, &source, &ctx).expect("the query evaluates"))
+                    black_box(evaluate_promql_query(&expr, grid, &source, &ctx).expect("the query evaluates"))
                 });
             });
         }
@@ -159,24 +159,24 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
 
         group.bench_function(query, |b| {
             b.iter(|| {
-                let plan = distribute::plan_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
+                let plan = distribute::plan_distributed_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
                     .expect("a plan");
                 let mut merged = plan.empty_partial_result(&ctx.budget);
                 for node in &nodes {
                     let bytes =
-                        distribute::evaluate_pushdowns(plan.pushed_down_subexpressions(), node, &ctx, 0)
+                        distribute::evaluate_pushed_down_subexpressions(plan.pushed_down_subexpressions(), node, &ctx, 0)
                             .expect("a partial")
                             .encode();
                     let partial =
                         distribute::Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget);
                     merged.merge(partial.expect("the partial decodes")).expect("the partial results merge");
                 }
-                black_box(plan.evaluate_root(merged, &ctx).expect("the query evaluates"))
+                black_box(plan.evaluate_query_from_merged_partials(merged, &ctx).expect("the query evaluates"))
             });
         });
     }
     group.finish();
 }
 
-criterion_group!(benches, bench_evaluation, bench_distributed_evaluation);
+criterion_group!(benches, bench_promql_evaluation, bench_distributed_evaluation);
 criterion_main!(benches);

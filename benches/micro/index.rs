@@ -31,11 +31,11 @@ fn series_labels(ordinal: u32) -> Labels {
     .expect("the labels are valid")
 }
 
-fn new_matcher(name: &str, op: MatchOp, value: &str) -> Matcher {
+fn new_label_matcher(name: &str, op: MatchOp, value: &str) -> Matcher {
     Matcher::new(name, op, value).expect("the matcher is valid")
 }
 
-fn build_index(label_sets: &[Labels]) -> MemIndex {
+fn build_label_index(label_sets: &[Labels]) -> MemIndex {
     let mut index = MemIndex::new();
     for (ordinal, labels) in (0..).zip(label_sets) {
         index.insert(ordinal, labels);
@@ -43,16 +43,16 @@ fn build_index(label_sets: &[Labels]) -> MemIndex {
     index
 }
 
-fn bench_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
+fn bench_label_index_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
     let mut group = c.benchmark_group(name);
-    let metric = || new_matcher("__name__", MatchOp::Equal, "http_request_duration_seconds_bucket_7");
+    let metric = || new_label_matcher("__name__", MatchOp::Equal, "http_request_duration_seconds_bucket_7");
     let selectors = [
         ("name", vec![metric()]),
-        ("name and job", vec![metric(), new_matcher("job", MatchOp::Equal, "job-3")]),
-        ("name and instance", vec![metric(), new_matcher("instance", MatchOp::Equal, "10.0.0.77:9100")]),
-        ("name and prefix of pod", vec![metric(), new_matcher("pod", MatchOp::Regex, "pod-1.*")]),
-        ("name and part of pod", vec![metric(), new_matcher("pod", MatchOp::Regex, ".*7-abc.*")]),
-        ("name and not job", vec![metric(), new_matcher("job", MatchOp::NotEqual, "job-3")]),
+        ("name and job", vec![metric(), new_label_matcher("job", MatchOp::Equal, "job-3")]),
+        ("name and instance", vec![metric(), new_label_matcher("instance", MatchOp::Equal, "10.0.0.77:9100")]),
+        ("name and prefix of pod", vec![metric(), new_label_matcher("pod", MatchOp::Regex, "pod-1.*")]),
+        ("name and part of pod", vec![metric(), new_label_matcher("pod", MatchOp::Regex, ".*7-abc.*")]),
+        ("name and not job", vec![metric(), new_label_matcher("job", MatchOp::NotEqual, "job-3")]),
     ];
 
     for (selector_name, matchers) in &selectors {
@@ -81,15 +81,15 @@ fn bench_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
     group.finish();
 }
 
-fn bench_index(c: &mut Criterion) {
+fn bench_label_index(c: &mut Criterion) {
     let label_sets: Vec<Labels> = (0..SERIES).map(series_labels).collect();
     let mut group = c.benchmark_group("index");
     group.sample_size(10).throughput(Throughput::Elements(u64::from(SERIES)));
     group.bench_function("insert", |b| {
-        b.iter_batched(|| (), |()| build_index(&label_sets), BatchSize::PerIteration)
+        b.iter_batched(|| (), |()| build_label_index(&label_sets), BatchSize::PerIteration)
     });
 
-    let mut mem_index = build_index(&label_sets);
+    let mut mem_index = build_label_index(&label_sets);
     mem_index.optimize_bitmaps();
     let mut block = Vec::new();
     group.bench_function("seal", |b| {
@@ -107,10 +107,10 @@ fn bench_index(c: &mut Criterion) {
         per_series(block.len())
     );
 
-    bench_lookups(c, "index in memory", &mem_index);
+    bench_label_index_lookups(c, "index in memory", &mem_index);
     let sealed = SealedIndex::open(&block).expect("a block just sealed");
-    bench_lookups(c, "index sealed", &sealed);
+    bench_label_index_lookups(c, "index sealed", &sealed);
 }
 
-criterion_group!(benches, bench_index);
+criterion_group!(benches, bench_label_index);
 criterion_main!(benches);

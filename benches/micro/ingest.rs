@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use benches::generate::{Generator, WorkloadShape};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use formats::remote_write::decode_v1;
+use formats::remote_write::decode_remote_write_v1;
 use ingest::{Ingest, Limits};
 use model::seam::fake::ManualClock;
 use model::seam::{
@@ -41,7 +41,7 @@ impl ShardWriter for DiscardingWriter {
     }
 }
 
-fn new_router() -> Ingest {
+fn new_benchmark_ingest_router() -> Ingest {
     let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_with_equal_key_ranges(8)));
     Ingest::new(
         Arc::new(DiscardingWriter),
@@ -65,11 +65,11 @@ fn bench_routing_to_shards(c: &mut Criterion) {
         };
         let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
         let bodies: Vec<Vec<u8>> =
-            requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();
+            requests.iter().map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default()).collect();
         let decode = || {
             bodies
                 .iter()
-                .filter_map(|body| decode_v1(body.clone(), TenantId::anonymous()).ok())
+                .filter_map(|body| decode_remote_write_v1(body.clone(), TenantId::anonymous()).ok())
                 .collect::<Vec<_>>()
         };
 
@@ -77,7 +77,7 @@ fn bench_routing_to_shards(c: &mut Criterion) {
         group.throughput(Throughput::Elements(requests.iter().map(|r| r.samples).sum()));
         group.sample_size(20);
 
-        let warm_router = new_router();
+        let warm_router = new_benchmark_ingest_router();
         for batch in decode() {
             let _ = runtime.block_on(warm_router.write(batch));
         }
@@ -97,8 +97,8 @@ fn bench_routing_to_shards(c: &mut Criterion) {
         group.bench_function("decompress_decode_known", |b| {
             b.iter(|| {
                 for request in &requests {
-                    let body = formats::snappy::decompress(&request.body, 32 << 20);
-                    let batch = body.and_then(|body| decode_v1(body, TenantId::anonymous()));
+                    let body = formats::snappy::decompress_snappy_block(&request.body, 32 << 20);
+                    let batch = body.and_then(|body| decode_remote_write_v1(body, TenantId::anonymous()));
                     if let Ok(batch) = batch {
                         let _ = runtime.block_on(warm_router.write(batch));
                     }
@@ -108,7 +108,7 @@ fn bench_routing_to_shards(c: &mut Criterion) {
 
         group.bench_function("new", |b| {
             b.iter_batched(
-                || (new_router(), decode()),
+                || (new_benchmark_ingest_router(), decode()),
                 |(router, batches)| {
                     for batch in batches {
                         let _ = runtime.block_on(router.write(batch));

@@ -26,7 +26,7 @@ const UNLIMITED: ParseOptions = ParseOptions {
 };
 
 /// Returns named queries with `terms` operands, matchers, grouping labels or arguments.
-fn generate_queries(terms: usize) -> [(&'static str, String); 4] {
+fn generate_long_promql_queries(terms: usize) -> [(&'static str, String); 4] {
     let names = (0..terms).map(|i| format!("l{i}")).collect::<Vec<_>>();
     [
         ("operators", format!("x{}", " + x".repeat(terms - 1))),
@@ -60,7 +60,7 @@ fn run_on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 fn report_tree_memory() {
     for terms in [1_000, 10_000, 100_000] {
-        for (kind, text) in generate_queries(terms) {
+        for (kind, text) in generate_long_promql_queries(terms) {
             let bytes = run_on_large_stack(|| {
                 // Parse once beforehand, so that the stack's pages are already resident.
                 black_box(parse(&text, &UNLIMITED).expect("a valid query"));
@@ -77,14 +77,14 @@ fn report_tree_memory() {
     }
 }
 
-fn bench_parsing(c: &mut Criterion) {
+fn bench_promql_parsing(c: &mut Criterion) {
     report_tree_memory();
 
     let mut group = c.benchmark_group("parse");
     group.sample_size(10).measurement_time(Duration::from_secs(2)).warm_up_time(Duration::from_millis(500));
 
     for terms in [1_000, 10_000, 100_000] {
-        for (kind, text) in generate_queries(terms) {
+        for (kind, text) in generate_long_promql_queries(terms) {
             group.throughput(Throughput::Bytes(text.len() as u64));
             group.bench_with_input(BenchmarkId::new(kind, terms), &text, |b, text| {
                 b.iter_custom(|iterations| {
@@ -103,5 +103,5 @@ fn bench_parsing(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, bench_parsing);
+criterion_group!(benches, bench_promql_parsing);
 criterion_main!(benches);

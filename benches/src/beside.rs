@@ -46,7 +46,7 @@ pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usi
         ..shape.clone()
     };
     let mut generator = Generator::new(&write_shape);
-    let [heavy, large, series] = queries::build_background_loads(shape);
+    let [heavy, large, series] = queries::build_background_load_queries(shape);
 
     let mut measure_mode = |pace, load_steps: usize| -> Result<Value> {
         let mut totals = <[(SendStats, u64, f64); BACKGROUND_LOADS.len()]>::default();

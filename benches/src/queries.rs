@@ -72,17 +72,17 @@ pub struct Query {
 /// Builds all benchmark queries, with a time range that covers the last scrapes of the workload
 /// `shape`.
 pub fn build_benchmark_queries(shape: &WorkloadShape) -> Vec<Query> {
-    QUERIES.iter().map(|query| build_query(shape, query)).collect()
+    QUERIES.iter().map(|query| build_benchmark_query_request(shape, query)).collect()
 }
 
 /// Builds three queries that keep all cores busy: one by computation, and two by large responses,
 /// which are compressed as Grafana requests them.
-pub fn build_background_loads(shape: &WorkloadShape) -> [Query; 3] {
-    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..build_query(shape, query) };
-    [build_query(shape, &HEAVY_QUERY), compressed(&LARGE_RESPONSE_QUERY), compressed(&SERIES_QUERY)]
+pub fn build_background_load_queries(shape: &WorkloadShape) -> [Query; 3] {
+    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..build_benchmark_query_request(shape, query) };
+    [build_benchmark_query_request(shape, &HEAVY_QUERY), compressed(&LARGE_RESPONSE_QUERY), compressed(&SERIES_QUERY)]
 }
 
-fn build_query(shape: &WorkloadShape, &(name, expression): &(&'static str, &str)) -> Query {
+fn build_benchmark_query_request(shape: &WorkloadShape, &(name, expression): &(&'static str, &str)) -> Query {
     // End the query range after the last sample of the last target.
     let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
     let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;

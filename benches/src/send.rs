@@ -77,7 +77,7 @@ pub fn send_write_requests_paced(
                 });
                 // Sending the result cannot fail, because the channel's receiver outlives this
                 // thread.
-                let _ = sender.send(send_on_one_connection(address, path, requests));
+                let _ = sender.send(send_writes_on_one_connection(address, path, requests));
             });
         }
     });
@@ -92,7 +92,7 @@ pub fn send_write_requests_paced(
 }
 
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn send_on_one_connection<'a>(
+fn send_writes_on_one_connection<'a>(
     address: &str,
     path: &str,
     requests: impl Iterator<Item = &'a Request>,

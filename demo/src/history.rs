@@ -23,7 +23,7 @@ fn encode_protobuf_field(number: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Builds the body of a remote write request with the samples up to the Unix time `now`.
-pub(crate) fn build_write_request(now: u64) -> std::io::Result<Vec<u8>> {
+pub(crate) fn build_demo_history_write_request(now: u64) -> std::io::Result<Vec<u8>> {
     let mut body = Vec::new();
     for (number, service) in SERVICES.iter().enumerate() {
         let mut state = State { simulated_until: -(HISTORY_SECONDS as f64), ..State::new(number) };

@@ -214,7 +214,7 @@ fn serve_metrics_request(stream: &TcpStream, body: &str) -> std::io::Result<()> 
 fn main() -> std::io::Result<()> {
     if std::env::args().any(|argument| argument == "--history") {
         let now = std::time::UNIX_EPOCH.elapsed().map_err(std::io::Error::other)?;
-        return std::io::stdout().write_all(&history::build_write_request(now.as_secs())?);
+        return std::io::stdout().write_all(&history::build_demo_history_write_request(now.as_secs())?);
     }
 
     let mut ports: Vec<u16> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();

@@ -28,7 +28,8 @@ const ACTIVE_MS: i64 = 45_000;
 const FOR_MS: i64 = 15_000;
 /// The maximum delay of an alert's state change: two evaluation intervals.
 const MAX_DELAY_MS: i64 = 2 * INTERVAL_MS;
-/// The time within which the outcome of a notification is recorded, even on a busy machine.
+/// The time in ms within which a sent notification is recorded in the notification log, even on a
+/// busy machine.
 const LOG_DELAY_MS: i64 = 3_000;
 /// The path of the webhook that receives the notifications.
 pub const PATH: &str = "/team";
@@ -38,7 +39,7 @@ pub struct Alerts {
     /// The mock receiver that records the notifications.
     pub receivers: Receivers,
     dir: TempDir,
-    /// When the rules were created, in Unix milliseconds.
+    /// When the rules of the test alerts were created, in Unix milliseconds.
     created_ms: i64,
     /// Periods in which the cluster was unavailable, in Unix milliseconds. No rules were evaluated
     /// then, and `for` durations were paused.
@@ -146,7 +147,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     ///
     /// # Errors
     /// Its files cannot be written.
-    pub fn changed_node_config(&self) -> Result<String> {
+    pub fn write_alternative_node_config(&self) -> Result<String> {
         let file = |name: &str| self.dir.path().join(name);
         let receivers = std::fs::read_to_string(file("alertmanager.yml"))?;
         std::fs::write(file("changed.yml"), receivers.replace("receivers: [", "receivers: [{name: new}, "))?;
@@ -186,11 +187,11 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         let mut stats = NotificationStats::default();
 
         for alert in 0..ALERT_COUNT {
-            let evaluations = query_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
+            let evaluations = query_last_hour_of_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
             let first_eval_time = evaluations.first().context("I22: a group was never evaluated")?.0;
             self.assert_recorded_at_every_eval_time(alert, &evaluations)?;
 
-            let firing = query_samples(
+            let firing = query_last_hour_of_samples(
                 address,
                 &format!("ALERTS{{alertname=\"Plan{alert}\",alertstate=\"firing\"}}"),
                 until,
@@ -203,8 +204,8 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
                 })
                 .collect();
 
-            // Start with the alert's first full cycle; earlier ones were not observed from their
-            // start.
+            // Start with the first cycle of firing and resolving that begins after the alert's
+            // first evaluation; earlier cycles were not observed from their start.
             let mut episode = Episode::alert_cycle_containing_time(alert, first_eval_time).next();
             while episode.begin < until {
                 if !self.overlaps_outage(episode.begin - INTERVAL_MS, episode.begin + PERIOD_MS) {
@@ -357,7 +358,7 @@ fn parse_time_ms(text: &Value) -> Result<i64> {
 }
 
 /// Queries the samples of a series in the hour before `until`. Timestamps are in milliseconds.
-fn query_samples(address: &str, series: &str, until: i64) -> Result<Vec<(i64, f64)>> {
+fn query_last_hour_of_samples(address: &str, series: &str, until: i64) -> Result<Vec<(i64, f64)>> {
     let query = format!("{series}[1h]");
     let path = format!("/api/v1/query?query={}&time={}", percent_encode(&query), until as f64 / 1000.0);
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
@@ -376,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alert_cycles_recur_every_minute_at_different_offsets() {
+    fn test_alerts_become_active_every_minute_at_different_offsets() {
         let times: BTreeSet<i64> =
             (0..ALERT_COUNT).map(|n| Episode::alert_cycle_containing_time(n, 600_000).begin).collect();
         assert_eq!(times.len(), ALERT_COUNT as usize);
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn expected_firing_state_depends_only_on_time() {
+    fn alert_schedule_check_rejects_firing_at_the_wrong_times() {
         let episode = Episode { alert: 1, begin: 100_500 };
         let evaluations: Vec<(i64, f64)> = (0..30).map(|n| (101_000 + n * INTERVAL_MS, 0.0)).collect();
         let check_firing_between = |from: i64, to: i64| {

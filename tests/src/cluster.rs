@@ -359,7 +359,8 @@ impl Cluster {
             extra_flags.extend(packets.node_flags());
         }
         if self.alerts.is_some() {
-            // Some faults are triggered by debug log lines.
+            // Log at debug level, because some alerting scenarios inject their fault when a
+            // particular debug line appears.
             extra_flags.push("--log.level=debug".to_owned());
         }
         extra_flags.extend(self.node_zone(index).map(|zone| format!("--node.zone=zone-{zone}")));

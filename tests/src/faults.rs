@@ -44,8 +44,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of write requests of each writer that must be acknowledged during a fault that writes
 /// have to survive.
 const REQUIRED_ROUNDS: u64 = 5;
-/// The time within which a node without a quorum must reject a write (I13): 2 s, plus 0.5 s for
-/// busy machines.
+/// The time within which a node without a quorum must reject a write: the guaranteed 2 s (invariant
+/// I13), plus 0.5 s for busy machines.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The documented time within which a node exits after SIGTERM, even without a quorum.
@@ -66,7 +66,7 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::KillFollower => kill_and_restart_node(s, other),
         Fault::KillTwo => kill_two_nodes(s, leader, other),
         Fault::KillAll => {
-            run_load_for(s, 0, 300);
+            run_workload_for_jittered_duration(s, 0, 300);
             s.cluster.kill_nodes_simultaneously(&all_nodes)?;
             s.cluster.restart_stopped_nodes()?;
             wait_for_load_progress(s)?;
@@ -98,7 +98,7 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
             links::partition_node(s, leader, &links)
         }
         Fault::Flapping => links::isolate_random_nodes(s),
-        Fault::BrokenLink => links::break_link(s, leader, other),
+        Fault::BrokenLink => links::break_peer_link_and_check_writes(s, leader, other),
         Fault::SlowNetwork => {
             let condition = LinkCondition::with_delay(Duration::from_millis(75), Duration::from_millis(50));
             let links: Vec<(LinkEnd, LinkEnd)> =
@@ -116,10 +116,10 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::FullDiskLeader => disks::fill_disks_and_check_leader_handover(s, &[leader]),
         Fault::FullDiskQuorum => disks::fill_disks_and_check_leader_handover(s, &[leader, other]),
         Fault::FullDiskAll => disks::fill_all_disks(s, &all_nodes),
-        Fault::FsyncFails => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO"),
-        Fault::FsyncFailsOnce => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO:when=1"),
-        Fault::ReadsFail => disks::fail_reads(s, leader),
-        Fault::RenamesFail => disks::fail_renames(s, other),
+        Fault::FsyncFails => disks::inject_fsync_errors(s, leader, "fdatasync:error=EIO"),
+        Fault::FsyncFailsOnce => disks::inject_fsync_errors(s, leader, "fdatasync:error=EIO:when=1"),
+        Fault::ReadsFail => disks::inject_disk_read_errors(s, leader),
+        Fault::RenamesFail => disks::inject_file_rename_errors(s, other),
         Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
         Fault::StaleDirectory => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
@@ -133,8 +133,8 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         | Fault::ClockBehind
         | Fault::ClockFrozen
         | Fault::ClockSteps
-        | Fault::ClockFast => clocks::skew_each_clock(s, fault, &[leader, other]),
-        Fault::ClockAheadAtStart => clocks::start_with_clocks_ahead(s, leader),
+        | Fault::ClockFast => clocks::skew_node_clocks_in_turn(s, fault, &[leader, other]),
+        Fault::ClockAheadAtStart => clocks::restart_nodes_with_clocks_ahead(s, leader),
         Fault::WriteStorm => overload::run_write_storm(s),
         Fault::QueryStorm => overload::run_query_storm(s),
         Fault::SlowClients => overload::run_slow_clients(s),
@@ -149,13 +149,13 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::PacketLoss => packets::inject_packet_loss(s),
         Fault::PacketPartition => packets::partition_node(s, leader),
         Fault::Terminate => {
-            run_load_for(s, 0, 300);
+            run_workload_for_jittered_duration(s, 0, 300);
             s.cluster.stop_node(leader)?;
             wait_for_load_progress(s)?;
             s.cluster.restart_stopped_nodes()?;
             Ok(1)
         }
-        Fault::TerminateStuck => terminate_with_frozen_peers(s, leader),
+        Fault::TerminateStuck => sigterm_leader_while_peers_are_frozen(s, leader),
         Fault::KillRulerAtEvaluation => alerting::kill_evaluating_node(s, Step::Evaluate),
         Fault::KillRulerAtStore => alerting::kill_evaluating_node(s, Step::Store),
         Fault::KillRulerAtNote => alerting::kill_evaluating_node(s, Step::RecordCompletion),
@@ -190,7 +190,7 @@ fn pick_nodes_leading_most_and_fewest_shards(s: &Scenario) -> Result<(usize, usi
 }
 
 /// Lets the load run for `min_ms` plus a seeded random time below `jitter_ms`.
-fn run_load_for(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
+fn run_workload_for_jittered_duration(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
     let extra_ms = s.random.next_random_below(jitter_ms) as u64;
     s.load.run_for(Duration::from_millis(min_ms + extra_ms));
 }
@@ -202,7 +202,7 @@ fn wait_for_load_progress(s: &Scenario) -> Result<()> {
 }
 
 fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.kill_node(node)?;
     wait_for_load_progress(s)?;
     s.cluster.restart_stopped_nodes()?;
@@ -210,7 +210,7 @@ fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
 }
 
 /// Checks that `node`, which has no quorum, rejects a write in time and with `Retry-After`.
-fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
+fn assert_write_rejected_without_quorum(s: &mut Scenario, node: usize) -> Result<()> {
     let mut probe = s.new_probe_writer(None)?;
     let started = s.clock.monotonic_time();
     let reply =
@@ -229,15 +229,15 @@ fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
 }
 
 fn kill_two_nodes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.kill_nodes_simultaneously(&[first, second])?;
     let survivors = s.cluster.running_node_indexes();
     ensure!(survivors.len() == 1, "one of three nodes is left, not {survivors:?}");
 
     // Let responses that were in flight arrive.
-    run_load_for(s, 1_000, 1);
+    run_workload_for_jittered_duration(s, 1_000, 1);
     let mark = s.load.progress_snapshot();
-    check_write_rejected(s, survivors[0])?;
+    assert_write_rejected_without_quorum(s, survivors[0])?;
     ensure!(s.load.writes_acked_since(&mark) == 0, "rounds were acknowledged without a quorum");
 
     s.cluster.restart_stopped_nodes()?;
@@ -246,7 +246,7 @@ fn kill_two_nodes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> 
 }
 
 fn cut_power_and_restart(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.cut_power(nodes)?;
     if nodes.len() < s.cluster.len() {
         wait_for_load_progress(s)?;
@@ -259,10 +259,10 @@ fn cut_power_and_restart(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
 /// Freezes a leader until other nodes take over, queues reads at it, and resumes it. These reads
 /// and later ones must see everything that was acknowledged before they were sent.
 fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
-    let writer_specs = s.load.writer_specs();
+    let writer_specs = s.load.sample_parameters_of_writers();
     let address = s.cluster.addresses[node].clone();
 
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.running_node(node)?.send_signal("STOP")?;
     let failover_result = wait_for_load_progress(s);
 
@@ -274,7 +274,8 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
             let spec = *spec;
             let address = address.clone();
             std::thread::spawn(move || {
-                // A failed read violates no invariant. The successful reads are counted below.
+                // Ignore read errors, which are allowed while the node is frozen. The successful
+                // reads are counted below.
                 for _ in 0..5 {
                     let _ = reader.read_samples(spec, node, &address);
                 }
@@ -309,10 +310,10 @@ fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
 
     loop {
         s.cluster.running_node(node)?.send_signal("STOP")?;
-        run_load_for(s, 80, 1);
+        run_workload_for_jittered_duration(s, 80, 1);
         s.cluster.running_node(node)?.send_signal("CONT")?;
         freezes += 1;
-        run_load_for(s, 20, 1);
+        run_workload_for_jittered_duration(s, 20, 1);
 
         let progress = s.load.wait_for_progress(&mark, REQUIRED_ROUNDS, 2, Duration::ZERO);
         if freezes >= 60 && progress.is_ok() {
@@ -324,11 +325,11 @@ fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
 
 /// Sends SIGTERM to a leader while all other nodes are frozen, so that its writes, leadership
 /// transfers and maintenance cannot complete.
-fn terminate_with_frozen_peers(s: &mut Scenario, node: usize) -> Result<u64> {
+fn sigterm_leader_while_peers_are_frozen(s: &mut Scenario, node: usize) -> Result<u64> {
     let others: Vec<usize> =
         s.cluster.running_node_indexes().into_iter().filter(|other| *other != node).collect();
     others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("STOP"))?;
-    run_load_for(s, 500, 500);
+    run_workload_for_jittered_duration(s, 500, 500);
 
     let started = s.clock.monotonic_time();
     let stopped = s.cluster.stop_node(node);
@@ -346,14 +347,14 @@ fn terminate_with_frozen_peers(s: &mut Scenario, node: usize) -> Result<u64> {
 }
 
 /// Returns the value of one of a node's own metrics, which must have no labels.
-fn read_metric(s: &Scenario, node: usize, metric: &str) -> Result<u64> {
+fn fetch_node_metric_value(s: &Scenario, node: usize, metric: &str) -> Result<u64> {
     let (_, text) = s.cluster.running_node(node)?.http_get("/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("{metric} is missing"))?.trim().parse::<f64>()? as u64)
 }
 
 /// Lets the load run until `condition` is true. Fails with `description` on timeout.
-fn run_load_until(
+fn run_workload_until_condition(
     s: &Scenario,
     description: &str,
     mut condition: impl FnMut(&Scenario) -> Result<bool>,
@@ -369,7 +370,7 @@ fn run_load_until(
 /// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
 /// writes continue.
 fn wait_for_injected_syscalls(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
-    run_load_until(s, "strace affects system calls", |_| Ok(injector.injected_fault_count()? >= count))
+    run_workload_until_condition(s, "strace affects system calls", |_| Ok(injector.injected_fault_count()? >= count))
 }
 
 /// A fault that stays active while other faults are injected.

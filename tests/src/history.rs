@@ -226,10 +226,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Parses the result of a range selector over the series of one writer. Returns a bit mask of the
-/// present series for each write request, and the violations that do not depend on the time of the
-/// read.
-pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec<Violation>)> {
+/// Parses the result of a range selector over the series of one test client. Returns, for each of
+/// its write requests, a bit mask of the series whose sample is present, and the consistency
+/// violations that are evident from this result alone.
+pub fn parse_query_result_into_sample_bitmasks(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec<Violation>)> {
     let mut bits: Vec<u128> = Vec::new();
     let mut violations = Vec::new();
 
@@ -262,7 +262,7 @@ pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec
                 && spec.sample_value(round, n).to_bits() == value.to_bits()
                 && (!is_native
                     || native::histogram_matches_response(
-                        &native::build_histogram(&spec, round, n),
+                        &native::build_test_writer_histogram(&spec, round, n),
                         &pair[1],
                     )?);
             if !is_valid {
@@ -297,7 +297,7 @@ impl Read {
 }
 
 /// Checks the reads of one writer's samples against its log, and returns all violations.
-pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
+pub fn find_consistency_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
     let spec = log.spec;
     let mut violations: Vec<Violation> = log
         .rejections
@@ -325,7 +325,7 @@ pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
         violations.extend(read.violations.iter().cloned());
         match &read.result {
             ReadResult::Samples(bits) => {
-                check_returned_samples(log, read, bits, &seen_later[index], &mut violations);
+                check_read_samples_against_write_history(log, read, bits, &seen_later[index], &mut violations);
                 let previous = last_bits.insert(read.reader, bits).unwrap_or_default();
                 for (round, seen) in previous.iter().enumerate() {
                     let gone = seen & !bits.get(round).copied().unwrap_or(0);
@@ -337,7 +337,7 @@ pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
                 }
             }
             ReadResult::Sums { count, sum } => {
-                check_returned_count_and_sum(log, read, *count, *sum, &mut violations);
+                check_read_totals_against_write_history(log, read, *count, *sum, &mut violations);
                 let previous = last_sums.insert(read.reader, (*count, *sum)).unwrap_or((0.0, 0.0));
                 if *count < previous.0 || *sum < previous.1 {
                     let details = format!(
@@ -352,7 +352,7 @@ pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
     violations
 }
 
-fn check_returned_samples(
+fn check_read_samples_against_write_history(
     log: &WriterLog,
     read: &Read,
     bits: &[u128],
@@ -396,7 +396,7 @@ fn unsent_sample_violation(spec: WriterSpec, round: u64, bits: u128) -> Violatio
     }
 }
 
-fn check_returned_count_and_sum(
+fn check_read_totals_against_write_history(
     log: &WriterLog,
     read: &Read,
     count: f64,
@@ -463,12 +463,12 @@ mod tests {
         Read { result: ReadResult::Sums { count, sum }, ..mock_read_with_samples(from, to, &[]) }
     }
 
-    fn format_violations(violations: &[Violation]) -> String {
+    fn format_consistency_violations(violations: &[Violation]) -> String {
         violations.iter().map(|v| format!("{v}\n")).collect()
     }
 
     #[test]
-    fn consistent_histories_pass() {
+    fn consistency_checker_accepts_valid_histories() {
         let log = build_write_history(&[(0, Some(10)), (20, None), (40, Some(60))]);
         let spec = log.spec;
         let first_round_sum = spec.sum_of_round_values(0);
@@ -484,72 +484,72 @@ mod tests {
             mock_read_with_count_and_sum(15, 25, 2.0, first_round_sum),
             mock_read_with_count_and_sum(80, 90, 4.0, acked_sum),
         ];
-        assert_eq!(format_violations(&find_violations(&log, &reads)), "");
+        assert_eq!(format_consistency_violations(&find_consistency_violations(&log, &reads)), "");
     }
 
     #[test]
     fn lost_acknowledged_sample_is_detected() {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
-        let violations = find_violations(
+        let violations = find_consistency_violations(
             &log,
             &[mock_read_with_samples(12, 15, &[0b11]), mock_read_with_samples(40, 50, &[0b11, 0b01])],
         );
         assert!(
             matches!(violations[..], [Violation::Lost { sample: (1, 1, 1), .. }]),
             "{}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
     }
 
     #[test]
-    fn stale_read_is_distinguished_from_a_loss() {
+    fn consistency_checker_distinguishes_a_stale_read_from_a_lost_sample() {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let mut other = mock_read_with_samples(60, 70, &[0b11, 0b11]);
         other.reader = 1;
-        let violations = find_violations(&log, &[mock_read_with_samples(40, 50, &[0b11]), other]);
+        let violations = find_consistency_violations(&log, &[mock_read_with_samples(40, 50, &[0b11]), other]);
         assert!(
             matches!(violations[..], [Violation::Stale { sample: (1, 1, 0), .. }]),
             "{}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
     }
 
     #[test]
     fn non_monotonic_read_is_detected_even_for_unacknowledged_samples() {
         let log = build_write_history(&[(0, None)]);
-        let violations = find_violations(
+        let violations = find_consistency_violations(
             &log,
             &[mock_read_with_samples(5, 8, &[0b11]), mock_read_with_samples(9, 12, &[0b01])],
         );
         assert!(
             matches!(violations[..], [Violation::Shrunk { sample: (1, 0, 1), .. }]),
             "{}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
 
         let mut other = mock_read_with_samples(9, 12, &[0b01]);
         other.reader = 1;
         assert_eq!(
-            format_violations(&find_violations(&log, &[mock_read_with_samples(5, 8, &[0b11]), other])),
+            format_consistency_violations(&find_consistency_violations(&log, &[mock_read_with_samples(5, 8, &[0b11]), other])),
             "",
             "reads are only monotonic per reader"
         );
     }
 
     #[test]
-    fn phantom_samples_are_detected() {
+    fn consistency_checker_detects_samples_that_were_never_sent() {
         let log = build_write_history(&[(0, Some(10)), (50, Some(60))]);
-        let early = find_violations(&log, &[mock_read_with_samples(20, 30, &[0b11, 0b01])]);
+        let early = find_consistency_violations(&log, &[mock_read_with_samples(20, 30, &[0b11, 0b01])]);
         assert!(
             matches!(early[..], [Violation::Phantom { .. }]),
             "sent later: {}",
-            format_violations(&early)
+            format_consistency_violations(&early)
         );
-        let never = find_violations(&log, &[mock_read_with_samples(70, 80, &[0b11, 0b11, 0b10])]);
+        let never = find_consistency_violations(&log, &[mock_read_with_samples(70, 80, &[0b11, 0b11, 0b10])]);
         assert!(
             matches!(never[..], [Violation::Phantom { series: (1, 1), .. }]),
             "{}",
-            format_violations(&never)
+            format_consistency_violations(&never)
         );
     }
 
@@ -560,83 +560,83 @@ mod tests {
         let result = |values: Value| json!([{"metric": {"n": "0"}, "values": values}]);
 
         let (bits, violations) =
-            parse_samples(spec, &result(json!([[10.0, value(0)], [11.0, value(1)]]))).unwrap();
-        assert_eq!((bits, format_violations(&violations)), (vec![1, 1], String::new()));
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(0)], [11.0, value(1)]]))).unwrap();
+        assert_eq!((bits, format_consistency_violations(&violations)), (vec![1, 1], String::new()));
 
         let (_, violations) =
-            parse_samples(spec, &result(json!([[10.0, value(0)], [10.0, value(0)]]))).unwrap();
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(0)], [10.0, value(0)]]))).unwrap();
         assert!(
             matches!(violations[0], Violation::Duplicate { series: (1, 0), timestamp: 10_000 }),
             "{}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
 
-        let (_, violations) = parse_samples(spec, &result(json!([[10.0, value(1)]]))).unwrap();
+        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(1)]]))).unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another value: {}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
-        let (_, violations) = parse_samples(spec, &result(json!([[10.5, value(0)]]))).unwrap();
+        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.5, value(0)]]))).unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another time: {}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
 
         let two_series = json!([{"metric": {"n": "0"}, "values": [[10.0, value(0)]]},
             {"metric": {"n": "0", "x": "y"}, "values": [[10.0, value(0)]]}]);
-        let (_, violations) = parse_samples(spec, &two_series).unwrap();
+        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &two_series).unwrap();
         assert!(
             matches!(violations[..], [Violation::Duplicate { .. }]),
             "in two series: {}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
     }
 
     #[test]
-    fn float_in_place_of_a_histogram_is_detected() {
+    fn consistency_checker_detects_a_float_in_place_of_a_histogram() {
         let spec = WriterSpec { id: 1, series: 3, start_ms: 10_000, histograms: true };
         let value = spec.sample_value(0, 2).to_string();
         let result = json!([{"metric": {"n": "2"}, "values": [[10.0, value]]}]);
-        let (_, violations) = parse_samples(spec, &result).unwrap();
-        assert!(matches!(violations[..], [Violation::Phantom { .. }]), "{}", format_violations(&violations));
+        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result).unwrap();
+        assert!(matches!(violations[..], [Violation::Phantom { .. }]), "{}", format_consistency_violations(&violations));
 
         let other = json!({"count": "1", "sum": value});
         let result = json!([{"metric": {"n": "2"}, "histograms": [[10.0, other]]}]);
-        let (_, violations) = parse_samples(spec, &result).unwrap();
+        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result).unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "without buckets: {}",
-            format_violations(&violations)
+            format_consistency_violations(&violations)
         );
     }
 
     #[test]
-    fn partial_and_decreasing_sums_are_detected() {
+    fn consistency_checker_detects_out_of_bounds_and_decreasing_sums() {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let total = log.spec.sum_of_round_values(0) + log.spec.sum_of_round_values(1);
-        let partial = find_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
-        assert!(matches!(partial[..], [Violation::Sums { .. }]), "{}", format_violations(&partial));
-        let too_much = find_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
-        assert!(matches!(too_much[..], [Violation::Sums { .. }]), "{}", format_violations(&too_much));
+        let partial = find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
+        assert!(matches!(partial[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&partial));
+        let too_much = find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
+        assert!(matches!(too_much[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&too_much));
 
         let unacked = build_write_history(&[(0, None)]);
-        let falling = find_violations(
+        let falling = find_consistency_violations(
             &unacked,
             &[
                 mock_read_with_count_and_sum(5, 6, 2.0, unacked.spec.sum_of_round_values(0)),
                 mock_read_with_count_and_sum(7, 8, 1.0, 0.0),
             ],
         );
-        assert!(matches!(falling[..], [Violation::Sums { .. }]), "{}", format_violations(&falling));
+        assert!(matches!(falling[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&falling));
     }
 
     #[test]
-    fn permanent_rejection_is_detected() {
+    fn consistency_checker_reports_a_permanently_rejected_write() {
         let mut log = build_write_history(&[(0, None)]);
         log.rejections.push("400 no".into());
-        let violations = find_violations(&log, &[]);
-        assert!(matches!(violations[..], [Violation::Rejected { .. }]), "{}", format_violations(&violations));
+        let violations = find_consistency_violations(&log, &[]);
+        assert!(matches!(violations[..], [Violation::Rejected { .. }]), "{}", format_consistency_violations(&violations));
     }
 }

@@ -151,7 +151,7 @@ impl Load {
             let writer = writer.with_timeout(WRITE_TIMEOUT).with_histograms();
             specs.push(writer.sample_generation_spec());
             let shared = Arc::clone(&shared);
-            writers.push(std::thread::Builder::new().spawn(move || run_writer(&shared, writer, index))?);
+            writers.push(std::thread::Builder::new().spawn(move || run_write_client_loop(&shared, writer, index))?);
         }
 
         let readers = (0..readers).map(|number| {
@@ -159,7 +159,7 @@ impl Load {
             let shared = Arc::clone(&shared);
             let specs = specs.clone();
             let random = Random::new(seed ^ 0xbeef ^ (number as u64) << 20);
-            std::thread::Builder::new().spawn(move || run_reader(&shared, reader, &specs, random))
+            std::thread::Builder::new().spawn(move || run_query_client_loop(&shared, reader, &specs, random))
         });
         let readers = readers.collect::<std::io::Result<_>>()?;
 
@@ -169,7 +169,7 @@ impl Load {
     }
 
     /// Returns the parameters that determine the samples of each writer.
-    pub fn writer_specs(&self) -> Vec<WriterSpec> {
+    pub fn sample_parameters_of_writers(&self) -> Vec<WriterSpec> {
         self.specs.clone()
     }
 
@@ -241,7 +241,7 @@ impl Load {
     }
 }
 
-fn run_writer(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
+fn run_write_client_loop(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
     let mut node = index;
     loop {
         // The writer records an error as an unknown outcome or as a rejection, which the history
@@ -269,7 +269,7 @@ fn run_writer(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
     }
 }
 
-fn run_reader(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut random: Random) -> Reader {
+fn run_query_client_loop(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut random: Random) -> Reader {
     let mut node = 0;
     let mut failed = false;
     loop {

@@ -36,7 +36,7 @@ struct State {
 }
 
 /// Returns the objects that exist after all `changes`.
-fn objects_after_watch_events(changes: &[(&str, Value)]) -> Vec<Value> {
+fn kubernetes_objects_after_watch_events(changes: &[(&str, Value)]) -> Vec<Value> {
     let key = |object: &Value| {
         let metadata = &object["metadata"];
         format!("{}/{}", metadata["namespace"], metadata["name"])
@@ -123,7 +123,7 @@ impl MockKubernetes {
             .lock()
             .kinds
             .get(kind)
-            .map(|changes| objects_after_watch_events(changes))
+            .map(|changes| kubernetes_objects_after_watch_events(changes))
             .unwrap_or_default()
     }
 
@@ -210,7 +210,7 @@ impl MockKubernetes {
         let state = self.state.0.lock();
         let path = parts.join("/");
         let list_kind = |kind: &str| {
-            state.kinds.get(kind).map(|changes| (objects_after_watch_events(changes), changes.len()))
+            state.kinds.get(kind).map(|changes| (kubernetes_objects_after_watch_events(changes), changes.len()))
         };
         if let Some((items, version)) =
             list_kind(&path).or_else(|| (path == "v1/pods").then(Default::default))

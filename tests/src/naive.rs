@@ -19,7 +19,7 @@ use promql::ast::{
     VectorMatching,
 };
 
-use window::{eval_range_function, quantile};
+use window::{eval_range_function, interpolated_quantile};
 
 /// A label set, as a map from label name to value.
 pub type LabelMap = BTreeMap<String, String>;
@@ -79,7 +79,7 @@ impl NaiveEvaluator {
                 Value::Scalar(value) => vec![(LabelMap::new(), value)],
                 Value::Vector(vector) => vector,
             };
-            for (labels, value) in ensure_unique_labels(vector)? {
+            for (labels, value) in ensure_unique_label_sets(vector)? {
                 result.entry(labels).or_default().push((time, value));
             }
         }
@@ -95,11 +95,11 @@ impl NaiveEvaluator {
                 Value::Vector(vector) => {
                     let negated =
                         vector.into_iter().map(|(labels, v)| (drop_metric_name(&labels), -v)).collect();
-                    Value::Vector(ensure_unique_labels(negated)?)
+                    Value::Vector(ensure_unique_label_sets(negated)?)
                 }
             },
             ExprKind::Selector(selector) => {
-                let eval_time = apply_time_modifiers(&selector.modifiers, time);
+                let eval_time = apply_at_and_offset_modifiers(&selector.modifiers, time);
                 let mut vector = Vec::new();
                 for (labels, samples) in self.matching_series(selector) {
                     let last = samples.iter().rfind(|(t, _)| *t <= eval_time);
@@ -112,7 +112,7 @@ impl NaiveEvaluator {
                 }
                 Value::Vector(vector)
             }
-            ExprKind::Call(call) => Value::Vector(ensure_unique_labels(self.eval_call(call, time)?)?),
+            ExprKind::Call(call) => Value::Vector(ensure_unique_label_sets(self.eval_call(call, time)?)?),
             ExprKind::Aggregate(aggregate) => {
                 let Value::Vector(vector) = self.eval_expr_at(&aggregate.expr, time)? else {
                     return Err("no vector".into());
@@ -126,7 +126,7 @@ impl NaiveEvaluator {
             ExprKind::Binary(binary) => {
                 let lhs = self.eval_expr_at(&binary.lhs, time)?;
                 let rhs = self.eval_expr_at(&binary.rhs, time)?;
-                eval_binary(binary, lhs, rhs)?
+                eval_promql_binary_expr(binary, lhs, rhs)?
             }
             _ => return Err("unsupported expression".into()),
         })
@@ -183,7 +183,7 @@ impl NaiveEvaluator {
     fn eval_range_vector(&self, arg: &Expr, time: i64) -> Result<(i64, i64, Vec<Samples>), String> {
         match &arg.kind {
             ExprKind::Matrix(matrix) => {
-                let end = apply_time_modifiers(&matrix.selector.modifiers, time);
+                let end = apply_at_and_offset_modifiers(&matrix.selector.modifiers, time);
                 let start = end - matrix.range_ms;
                 let samples_in_window = |samples: &[(i64, f64)]| -> Vec<(i64, f64)> {
                     let window = samples.iter().filter(|(t, v)| *t > start && *t <= end && !is_stale(*v));
@@ -197,7 +197,7 @@ impl NaiveEvaluator {
                 ))
             }
             ExprKind::Subquery(subquery) => {
-                let end = apply_time_modifiers(&subquery.modifiers, time);
+                let end = apply_at_and_offset_modifiers(&subquery.modifiers, time);
                 let start = end - subquery.range_ms;
                 let step = if subquery.step_ms == 0 { DEFAULT_SUBQUERY_STEP_MS } else { subquery.step_ms };
                 let first = (start.div_euclid(step) + 1) * step;
@@ -208,7 +208,7 @@ impl NaiveEvaluator {
                     let Value::Vector(vector) = self.eval_expr_at(&subquery.expr, step_time)? else {
                         return Err("no vector".into());
                     };
-                    for (labels, value) in ensure_unique_labels(vector)? {
+                    for (labels, value) in ensure_unique_label_sets(vector)? {
                         series.entry(labels).or_default().push((step_time, value));
                     }
                 }
@@ -225,7 +225,7 @@ impl NaiveEvaluator {
     }
 }
 
-fn apply_time_modifiers(modifiers: &Modifiers, time: i64) -> i64 {
+fn apply_at_and_offset_modifiers(modifiers: &Modifiers, time: i64) -> i64 {
     let base = match modifiers.at {
         Some(At::Time(at)) => at,
         _ => time,
@@ -239,7 +239,7 @@ fn drop_metric_name(labels: &LabelMap) -> LabelMap {
     labels
 }
 
-fn ensure_unique_labels(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMap, f64)>, String> {
+fn ensure_unique_label_sets(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMap, f64)>, String> {
     let mut seen = BTreeSet::new();
     if vector.iter().all(|(labels, _)| seen.insert(labels.clone())) {
         return Ok(vector);
@@ -285,9 +285,9 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
             AggregateOp::Min => window::min_or_max_value(values.iter().copied(), |v, best| v < best),
             AggregateOp::Max => window::min_or_max_value(values.iter().copied(), |v, best| v > best),
             AggregateOp::Count => count,
-            AggregateOp::Stddev => window::variance(&values).sqrt(),
-            AggregateOp::Stdvar => window::variance(&values),
-            AggregateOp::Quantile => quantile(param, values),
+            AggregateOp::Stddev => window::population_variance(&values).sqrt(),
+            AggregateOp::Stdvar => window::population_variance(&values),
+            AggregateOp::Quantile => interpolated_quantile(param, values),
             _ => 1.0,
         }
     };
@@ -314,7 +314,7 @@ fn apply_binary_operator(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
     }
 }
 
-fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String> {
+fn eval_promql_binary_expr(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String> {
     let bool_to_float = |holds: bool| f64::from(u8::from(holds));
     let with_scalar = |vector: Vec<(LabelMap, f64)>, f: &dyn Fn(f64) -> (f64, bool)| {
         let mut out = Vec::new();
@@ -328,7 +328,7 @@ fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String>
                 out.push((drop_metric_name(&labels), result));
             }
         }
-        ensure_unique_labels(out).map(Value::Vector)
+        ensure_unique_label_sets(out).map(Value::Vector)
     };
 
     match (lhs, rhs) {
@@ -345,7 +345,7 @@ fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String>
         (Value::Vector(lhs), Value::Vector(rhs)) => {
             let matching = binary.matching.as_ref().ok_or("no matching")?;
             if binary.op.is_set_operator() {
-                return Ok(Value::Vector(eval_set_operation(binary.op, matching, lhs, rhs)));
+                return Ok(Value::Vector(eval_promql_set_operator(binary.op, matching, lhs, rhs)));
             }
             eval_vector_binary(binary, matching, lhs, rhs).map(Value::Vector)
         }
@@ -361,7 +361,7 @@ fn vector_matching_labels(labels: &LabelMap, matching: &VectorMatching) -> Label
     }
 }
 
-fn eval_set_operation(
+fn eval_promql_set_operator(
     op: BinaryOp,
     matching: &VectorMatching,
     lhs: Vec<(LabelMap, f64)>,
@@ -438,5 +438,5 @@ fn eval_vector_binary(
             out.push((result_labels, result));
         }
     }
-    ensure_unique_labels(out)
+    ensure_unique_label_sets(out)
 }

@@ -31,7 +31,7 @@ pub fn is_histogram_series(series: u64) -> bool {
 }
 
 /// Builds the histogram that a writer sends for `series` in write request number `round`.
-pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
+pub fn build_test_writer_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
     let counts =
         |from: u64, step: f64| (0..4).map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step).collect();
     // `shift` moves the histogram's first bucket, and varies the gap after its second bucket.
@@ -76,7 +76,7 @@ pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram 
 type Bucket = (u64, u64, u64, u64);
 
 /// Returns the populated buckets of `h` in the API's format, in ascending order.
-fn buckets_in_api_format(h: &Histogram) -> Vec<Bucket> {
+fn histogram_buckets_in_api_format(h: &Histogram) -> Vec<Bucket> {
     let bound = |index: i32| match &h.custom_values {
         Some(bounds) => match usize::try_from(index) {
             Ok(position) => bounds.get(position).copied().unwrap_or(f64::INFINITY),
@@ -143,7 +143,7 @@ pub fn histogram_matches_response(sent: &Histogram, returned: &Value) -> Result<
 
     let totals_match = parse_bits(&returned["sum"])? == sent.sum.to_bits()
         && parse_bits(&returned["count"])? == sent.count.to_bits();
-    Ok(totals_match && returned_buckets == buckets_in_api_format(sent))
+    Ok(totals_match && returned_buckets == histogram_buckets_in_api_format(sent))
 }
 
 #[cfg(test)]
@@ -167,9 +167,9 @@ mod tests {
         let returned = json!({"count": "15", "sum": sum, "buckets": [
             [3, "-0.0009765625", "0.0009765625", "1"],
             [0, "0.125", "0.25", "2"], [0, "0.25", "0.5", "3"], [0, "1", "2", "4"], [0, "2", "4", "5"]]});
-        assert!(histogram_matches_response(&build_histogram(&spec, 1, 2), &returned)?);
+        assert!(histogram_matches_response(&build_test_writer_histogram(&spec, 1, 2), &returned)?);
         assert!(
-            !histogram_matches_response(&build_histogram(&spec, 2, 2), &returned)?,
+            !histogram_matches_response(&build_test_writer_histogram(&spec, 2, 2), &returned)?,
             "the histogram of another round must not match"
         );
 
@@ -178,25 +178,25 @@ mod tests {
         {
             let mut other = returned.clone();
             *other.pointer_mut(pointer).context("no such field")? = json!(value);
-            assert!(!histogram_matches_response(&build_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
+            assert!(!histogram_matches_response(&build_test_writer_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
         }
 
         let custom = WriterSpec { id: 3, ..spec };
         let returned = json!({"count": "10", "sum": custom.sample_value(0, 2).to_string(), "buckets": [
             [3, "-Inf", "0.25", "1"], [0, "0.25", "0.5", "2"], [0, "0.5", "1", "3"], [0, "1", "10", "4"]]});
-        assert!(histogram_matches_response(&build_histogram(&custom, 0, 2), &returned)?);
+        assert!(histogram_matches_response(&build_test_writer_histogram(&custom, 0, 2), &returned)?);
         Ok(())
     }
 
     #[test]
-    fn writers_send_every_histogram_kind_and_change_bucket_layouts() {
+    fn test_writers_send_every_histogram_kind_and_change_bucket_layouts() {
         let kinds =
             (1..4).flat_map(|id| (0..14).filter(|n| is_histogram_series(*n)).map(move |n| (id + n) % 3));
         assert_eq!(kinds.collect::<std::collections::BTreeSet<_>>().len(), 3);
         for id in 1..4 {
             let spec = WriterSpec { id, ..example_histogram_writer_spec() };
             let layout = |round| {
-                let histogram = build_histogram(&spec, round, 2);
+                let histogram = build_test_writer_histogram(&spec, round, 2);
                 (histogram.positive_spans, histogram.negative_spans)
             };
             assert_ne!(layout(0), layout(ROUNDS_PER_LAYOUT));

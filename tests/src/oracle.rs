@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::history::{self, MAX_ROUNDS, MAX_SERIES, Read, ReadResult, Round, WriterLog, WriterSpec};
 use crate::native;
 use crate::node::Node;
-use crate::remote_write::{Series, Version, encode_v1, encode_v2};
+use crate::remote_write::{Series, Version, encode_remote_write_v1, encode_remote_write_v2};
 
 /// The metric names of the float series and of the histogram series.
 const FLOAT_METRIC: &str = "oracle";
@@ -147,14 +147,14 @@ impl Writer {
         if !spec.histograms {
             let series = (0..spec.series)
                 .map(|n| (self.series_labels(n), vec![(timestamp, spec.sample_value(round, n))]));
-            return Ok((Version::V1, encode_write_request(series)));
+            return Ok((Version::V1, encode_remote_write_v1_request(series)));
         }
 
         let series = |n: u64| -> Result<Series> {
             let labels = Labels::from_pairs(self.series_labels(n))?;
             let series = Series { labels, ..Series::default() };
             Ok(if spec.is_histogram_series(n) {
-                series.with_histogram(timestamp, native::build_histogram(&spec, round, n))
+                series.with_histogram(timestamp, native::build_test_writer_histogram(&spec, round, n))
             } else {
                 series.with_float(timestamp, spec.sample_value(round, n))
             })
@@ -162,8 +162,8 @@ impl Writer {
 
         let all_series: Vec<Series> = (0..spec.series).map(series).collect::<Result<_>>()?;
         let (version, body) = match round % 2 {
-            0 => (Version::V2, encode_v2(&all_series)),
-            _ => (Version::V1, encode_v1(&all_series)),
+            0 => (Version::V2, encode_remote_write_v2(&all_series)),
+            _ => (Version::V1, encode_remote_write_v1(&all_series)),
         };
         Ok((version, snappy_uncompressed(&body)))
     }
@@ -219,8 +219,8 @@ impl Writer {
         Ok(reply)
     }
 
-    /// Records a rejection unless a remote write 2.0 acknowledgement reports all samples as
-    /// written, including those that were already stored.
+    /// Records a failure unless the headers of a remote write 2.0 success response report all
+    /// samples of the request as written, including those that were already stored.
     fn check_written_headers(&mut self, round: u64, version: Version, reply: &Reply) {
         let spec = self.log.spec;
         let reports_count = |kind: &str, count: u64| {
@@ -300,7 +300,7 @@ impl Writer {
     pub fn check_stored_samples(&self, node: &Node) -> Result<usize> {
         let mut reader = Reader::new(0, Arc::clone(&self.clock));
         reader.read_samples(self.log.spec, 0, &node.address)?;
-        let violations = history::find_violations(&self.log, &reader.reads);
+        let violations = history::find_consistency_violations(&self.log, &reader.reads);
         if !violations.is_empty() {
             let first: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             bail!("writer {}: {} wrong samples, the first: {first:#?}", self.log.spec.id, violations.len());
@@ -381,7 +381,7 @@ impl Reader {
             let expression =
                 format!("{{__name__=~\"{FLOAT_METRIC}|{HISTOGRAM_METRIC}\",writer=\"{}\"}}[3h]", spec.id);
             let result = this.instant_query(address, &expression, spec.start_ms + 2 * 3_600_000)?;
-            let (bits, violations) = history::parse_samples(spec, &result)?;
+            let (bits, violations) = history::parse_query_result_into_sample_bitmasks(spec, &result)?;
             Ok((ReadResult::Samples(bits), violations))
         })
     }
@@ -427,7 +427,7 @@ impl Reader {
 pub type SeriesToSend = (Vec<(&'static str, String)>, Vec<(i64, f64)>);
 
 /// Encodes `series` as a compressed remote write 1.0 body.
-pub fn encode_write_request(series: impl IntoIterator<Item = SeriesToSend>) -> Vec<u8> {
+pub fn encode_remote_write_v1_request(series: impl IntoIterator<Item = SeriesToSend>) -> Vec<u8> {
     let mut message = Vec::new();
     for (labels, samples) in series {
         let mut time_series = Vec::new();

@@ -18,7 +18,7 @@ const PORTS: (u16, u16) = (9090, 9095);
 const FIRST_NODE_OCTET: u8 = 10;
 
 /// Returns the prerequisite for network namespaces that this machine lacks, if any.
-pub fn missing_prerequisite() -> Option<String> {
+pub fn missing_network_namespace_prerequisite() -> Option<String> {
     if let Some(tool) = ["ip", "nft"].iter().find(|tool| run_command(&[tool, "-V"], None).is_err()) {
         return Some(format!("it needs {tool}"));
     }

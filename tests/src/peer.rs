@@ -26,7 +26,7 @@ pub fn script_path(name: &str) -> PathBuf {
 }
 
 /// Returns the path of Debian's Prometheus, unpacked, or the reason why it is unavailable.
-pub fn debian_prometheus() -> Result<String, String> {
+pub fn debian_prometheus_server_path() -> Result<String, String> {
     debian_prometheus_binary("prometheus")
 }
 
@@ -39,23 +39,23 @@ pub fn debian_prometheus_binary(binary: &str) -> Result<String, String> {
 /// Returns the path of a binary from a Debian package, unpacked, or the reason why it is
 /// unavailable.
 pub fn debian_package_binary(package: &str, binary: &str) -> Result<String, String> {
-    run_script_and_read_path("peers.sh", &[package, binary])
+    run_script_and_return_printed_path("peers.sh", &[package, binary])
 }
 
 /// Returns the path of `prometheus` or `promtool` from Prometheus 3, built on first use, or the
 /// reason why it is unavailable (tier `peers`).
 pub fn prometheus3_binary(binary: &str) -> Result<String, String> {
-    run_script_and_read_path("prometheus3.sh", &[binary])
+    run_script_and_return_printed_path("prometheus3.sh", &[binary])
 }
 
 /// Returns the path of SeaweedFS, installed on first use, or the reason why it is unavailable (tier
 /// `peers`).
 pub fn seaweedfs_binary() -> Result<String, String> {
-    run_script_and_read_path("seaweedfs.sh", &[])
+    run_script_and_return_printed_path("seaweedfs.sh", &[])
 }
 
 /// Runs one of the repository's scripts and returns the path that it prints, or its error message.
-fn run_script_and_read_path(name: &str, arguments: &[&str]) -> Result<String, String> {
+fn run_script_and_return_printed_path(name: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(script_path(name)).args(arguments).output();
     let output = output.map_err(|e| e.to_string())?;
     if output.status.success() {

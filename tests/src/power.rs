@@ -2,7 +2,7 @@
 //!
 //! Data that was not fsynced before the cut is lost, as after a real power loss, and later writes
 //! fail with EIO. Writes that the device has accepted are neither torn nor reordered. Needs root
-//! and a loop device: check [`missing_prerequisite`] first.
+//! and a loop device: check [`missing_loop_mount_prerequisite`] first.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,7 +16,7 @@ mod shutdown;
 const FILLER: &str = "filler";
 
 /// Returns the prerequisite for loop-mounted disks that this machine lacks, if any.
-pub fn missing_prerequisite() -> Option<String> {
+pub fn missing_loop_mount_prerequisite() -> Option<String> {
     let is_root = std::fs::read_to_string("/proc/self/status")
         .is_ok_and(|status| status.lines().any(|line| line.starts_with("Uid:") && line.contains("\t0\t0")));
     if !is_root {
@@ -95,7 +95,7 @@ impl Disk {
         while !all_threads_stopped(&pid)? {
             std::thread::yield_now();
         }
-        shutdown::shut_down_without_flush(&self.mount_point())?;
+        shutdown::shut_down_file_system_without_flush(&self.mount_point())?;
         run_command("kill", &["-KILL", &pid])?;
         if std::fs::write(self.mount_point().join("after-the-cut"), "x").is_ok() {
             bail!("the power was not cut: the disk still accepts writes");

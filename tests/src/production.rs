@@ -1,7 +1,8 @@
 //! The production scenario: six nodes in three zones with all features enabled, under faults and operator actions.
 //!
-//! A feature joins as a [`workloads::Workload`], which configures it, sends its input and checks its results. A fault or
-//! an operator's procedure joins as an entry of [`ACTIONS`]. Every workload is checked during and after every action.
+//! Each feature is covered by a [`workloads::Workload`], which configures it, sends its input and
+//! checks its results. Each fault or operator procedure is an entry of [`ACTIONS`]. Every workload
+//! is checked during and after every action.
 
 mod actions;
 mod backups;
@@ -68,11 +69,11 @@ struct Production {
 
 /// Runs the production scenario and prints its progress. An error includes the seed and the path of
 /// the nodes' logs.
-pub fn run_production_scenario(plan: &Plan) -> Result<()> {
+pub fn run_production_like_fault_test(plan: &Plan) -> Result<()> {
     let mut production = Production::start_production_cluster(plan).context("starting the cluster")?;
     let Err(error) = production.run_workloads_with_random_faults(plan) else { return Ok(()) };
 
-    let logs = crate::scenario::save_logs("production", plan.seed, &production.cluster.all_node_logs())?;
+    let logs = crate::scenario::save_failed_scenario_logs("production", plan.seed, &production.cluster.all_node_logs())?;
     Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
 }
 
@@ -80,7 +81,7 @@ impl Production {
     fn start_production_cluster(plan: &Plan) -> Result<Self> {
         let clock = SystemClock::new();
         let security = Arc::new(Security::new()?);
-        let workloads = workloads::create_all_workloads(plan, &security)?;
+        let workloads = workloads::create_production_test_workloads(plan, &security)?;
 
         let mut config = Config::new()?;
         backups::configure_backups(&mut config);
@@ -143,7 +144,7 @@ impl Production {
     }
 
     fn verify_cluster_recovered(&mut self) -> Result<()> {
-        placement::wait_until_balanced(&self.random_node_api())?;
+        placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         self.ensure_past_days_in_day_files()?;
         self.size_limit.lower_retention_size_to_fit_data(&self.cluster)?;
 
@@ -165,7 +166,7 @@ impl Production {
 
         self.print_progress("restarting the nodes to seal the history of new replicas");
         (actions::ROLLING_RESTART.run)(self)?;
-        placement::wait_until_balanced(&self.random_node_api())?;
+        placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         retry_until_ok("the history is sealed", || workloads::history::check_days_are_sealed(&self.cluster))
     }
 

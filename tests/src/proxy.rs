@@ -35,8 +35,8 @@ const CHUNK_BYTES: usize = 16 << 10;
 const MAX_QUEUED_CHUNKS: usize = 64;
 /// The maximum size of the first handshake message between nodes.
 const MAX_HELLO_BYTES: usize = 1024;
-/// The position of the caller's node id in the first handshake message, after magic, version, lane
-/// and cluster id.
+/// The byte range of the connecting node's id in the first handshake message between nodes. It
+/// follows the magic number, version, traffic class and cluster id.
 const NODE_ID_RANGE: std::ops::Range<usize> = 19..27;
 
 /// The sender or receiver of a proxied network link: a client or a node.
@@ -323,7 +323,7 @@ impl State {
 impl Shared {
     /// Returns the link for one direction of a connection. `is_reverse` selects the direction from
     /// the callee to the caller.
-    fn link_sender_and_receiver(
+    fn sender_and_receiver_of_connection(
         state: &State,
         connection: &Connection,
         is_reverse: bool,
@@ -334,14 +334,14 @@ impl Shared {
     }
 
     /// Applies the link's condition to `len` bytes that were just read, and updates its counters.
-    fn schedule_bytes_under_link_faults(
+    fn schedule_delivery_under_network_faults(
         &self,
         connection: &Connection,
         is_reverse: bool,
         len: usize,
     ) -> Delivery {
         let mut state = self.state.lock();
-        let ends = Self::link_sender_and_receiver(&state, connection, is_reverse);
+        let ends = Self::sender_and_receiver_of_connection(&state, connection, is_reverse);
         let random = state.random.next();
         let link = state.links.entry(ends).or_default();
 
@@ -384,7 +384,7 @@ impl Shared {
         loop {
             {
                 let mut state = self.state.lock();
-                let ends = Self::link_sender_and_receiver(&state, connection, is_reverse);
+                let ends = Self::sender_and_receiver_of_connection(&state, connection, is_reverse);
                 let link = state.links.entry(ends).or_default();
                 if !link.condition.is_blocked {
                     return;
@@ -401,7 +401,7 @@ impl Shared {
 }
 
 /// Makes the socket close with a TCP reset instead of an orderly shutdown.
-fn reset_on_close(stream: &TcpStream) {
+fn enable_tcp_reset_on_close(stream: &TcpStream) {
     // An error means that the socket is already closed and needs no reset.
     let _ = stream.set_zero_linger();
 }
@@ -411,7 +411,7 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
     let caller = if is_peer_port {
         match read_node_id_from_handshake(&mut downstream, &mut hello_bytes).await {
             Some(id) => Caller::Node(id),
-            None => return reset_on_close(&downstream),
+            None => return enable_tcp_reset_on_close(&downstream),
         }
     } else {
         Caller::Client
@@ -425,9 +425,9 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
             state.client_addresses.get(&callee).copied()
         }
     };
-    let Some(upstream_address) = upstream_address else { return reset_on_close(&downstream) };
+    let Some(upstream_address) = upstream_address else { return enable_tcp_reset_on_close(&downstream) };
     let Ok(mut upstream) = TcpStream::connect(upstream_address).await else {
-        return reset_on_close(&downstream);
+        return enable_tcp_reset_on_close(&downstream);
     };
     // Disable Nagle's algorithm, or every small message would wait for the acknowledgement of the
     // previous one.
@@ -439,7 +439,7 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
         let mut state = shared.state.lock();
         state.connections.retain(|weak| weak.strong_count() > 0);
         state.connections.push(Arc::downgrade(&connection));
-        let ends = Shared::link_sender_and_receiver(&state, &connection, false);
+        let ends = Shared::sender_and_receiver_of_connection(&state, &connection, false);
         state.links.entry(ends).or_default().counters.connections += 1;
     }
 
@@ -447,16 +447,16 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
         let (downstream_read, downstream_write) = downstream.split();
         let (upstream_read, upstream_write) = upstream.split();
         let forward =
-            forward_stream(&shared, &connection, false, downstream_read, upstream_write, hello_bytes);
-        let reverse = forward_stream(&shared, &connection, true, upstream_read, downstream_write, Vec::new());
+            forward_tcp_stream_with_faults(&shared, &connection, false, downstream_read, upstream_write, hello_bytes);
+        let reverse = forward_tcp_stream_with_faults(&shared, &connection, true, upstream_read, downstream_write, Vec::new());
         tokio::select! {
             both = async { tokio::try_join!(forward, reverse) } => both.is_ok(),
             _ = resets.wait_for(|reset| *reset) => false,
         }
     };
     if !closed_cleanly {
-        reset_on_close(&downstream);
-        reset_on_close(&upstream);
+        enable_tcp_reset_on_close(&downstream);
+        enable_tcp_reset_on_close(&upstream);
     }
 }
 
@@ -478,7 +478,7 @@ async fn read_node_id_from_handshake(stream: &mut TcpStream, bytes: &mut Vec<u8>
 
 /// Forwards one direction of a connection, starting with `initial_bytes`, and passes on the end of
 /// the stream. An error means that the connection broke.
-async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     shared: &Shared,
     connection: &Connection,
     is_reverse: bool,
@@ -491,7 +491,7 @@ async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         let mut bytes = initial_bytes;
         loop {
             if !bytes.is_empty() {
-                let delivery = shared.schedule_bytes_under_link_faults(connection, is_reverse, bytes.len());
+                let delivery = shared.schedule_delivery_under_network_faults(connection, is_reverse, bytes.len());
                 if sender.send((delivery, std::mem::take(&mut bytes))).await.is_err() {
                     return Ok(());
                 }
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_is_identified_by_its_handshake() {
+    fn proxy_identifies_the_connecting_node_by_its_handshake() {
         let (proxy, mut stream) = connect_through_proxy();
         proxy.register_node(0xabcd, 0);
         let hello = build_peer_handshake_message(0xabcd);
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_reset_and_cut_on_request() {
+    fn proxy_resets_connections_immediately_or_after_a_given_byte_count() {
         let (proxy, mut stream) = connect_through_proxy();
         send_and_read_echo(&mut stream, &build_peer_handshake_message(5));
         proxy.register_node(5, 0);

@@ -269,7 +269,7 @@ impl QueryGenerator {
         }
     }
 
-    fn random_modifiers(&mut self) -> String {
+    fn random_offset_or_at_modifier(&mut self) -> String {
         if self.random.chance_one_in(6) {
             let choices: &[&str] = if self.whole_language {
                 &[" offset 1m", " offset -30s", " @ 600", " @ end()", " @ start() offset 15s"]
@@ -287,7 +287,7 @@ impl QueryGenerator {
                 [r#"{__name__=~"g|k",code="200"}"#, r#"{__name__=~"c_total|d_total"}"#, "c_total smoothed"];
             return self.random.pick_random_element(&choices).to_owned();
         }
-        format!("{}{}{}", self.random_metric_name(), self.random_matchers(), self.random_modifiers())
+        format!("{}{}{}", self.random_metric_name(), self.random_matchers(), self.random_offset_or_at_modifier())
     }
 
     fn random_range_vector(&mut self, depth: usize) -> String {
@@ -295,11 +295,11 @@ impl QueryGenerator {
         if depth > 1 && self.random.chance_one_in(if self.whole_language { 5 } else { 8 }) {
             let inner = self.random_vector_expr(depth - 2);
             let step = self.random.pick_random_element(&["30s", "", "1m"]);
-            return format!("({inner})[{range}:{step}]{}", self.random_modifiers());
+            return format!("({inner})[{range}:{step}]{}", self.random_offset_or_at_modifier());
         }
         let name = self.random_metric_name();
         let matchers = self.random_matchers();
-        format!("{name}{matchers}[{range}]{}", self.random_modifiers())
+        format!("{name}{matchers}[{range}]{}", self.random_offset_or_at_modifier())
     }
 
     fn random_scalar(&mut self, depth: usize) -> String {
@@ -316,7 +316,7 @@ impl QueryGenerator {
         }
     }
 
-    fn random_grouping(&mut self) -> String {
+    fn random_by_or_without_clause(&mut self) -> String {
         self.random
             .pick_random_element(&[
                 "",
@@ -331,15 +331,15 @@ impl QueryGenerator {
     }
 
     fn random_aggregation(&mut self, depth: usize) -> String {
-        let grouping = self.random_grouping();
+        let grouping = self.random_by_or_without_clause();
         let inner = self.random_vector_expr(depth - 1);
         let choice_count = if self.whole_language { 20 } else { 11 };
         let plain = ["sum", "avg", "count", "min", "max", "group", "stddev", "stdvar"];
 
         match self.random.next_random_below(choice_count) {
             choice @ 0..=7 => format!("{}{grouping} ({inner})", plain[choice]),
-            // Rank only raw samples: computed values may tie in one evaluator but not in the other,
-            // due to rounding.
+            // Apply `topk` and `bottomk` only to raw samples. Due to rounding, computed values may
+            // tie in the query engine but not in the reference evaluator, or vice versa.
             choice @ (8 | 9) if !self.whole_language => {
                 let op = ["topk", "bottomk"][choice - 8];
                 format!(

@@ -106,7 +106,7 @@ impl Receivers {
     }
 
     /// Returns the first body received at `path` that satisfies `predicate`.
-    pub fn find_body(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
+    pub fn find_notification_body(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
         self.notifications_at(path).into_iter().map(|received| received.body).find(|body| predicate(body))
     }
 }
@@ -191,7 +191,7 @@ fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) ->
 
 /// Returns a rule file whose alert `High` fires while the recorded series `answer`, which is 42, is
 /// above `limit`.
-pub fn threshold_rules(limit: u32) -> String {
+pub fn rule_file_with_threshold_alert(limit: u32) -> String {
     format!(
         "groups:
 - name: first

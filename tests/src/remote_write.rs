@@ -163,7 +163,7 @@ impl Symbols {
 }
 
 /// Encodes series as an uncompressed `io.prometheus.write.v2.Request`.
-pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
+pub fn encode_remote_write_v2(all_series: &[Series]) -> Vec<u8> {
     let mut symbols = Symbols { strings: vec![String::new()], indexes: HashMap::from([(String::new(), 0)]) };
     let mut encoded_series = ProtoWriter::default();
 
@@ -210,7 +210,7 @@ pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
 }
 
 /// Encodes series as an uncompressed `prometheus.WriteRequest`.
-pub fn encode_v1(all_series: &[Series]) -> Vec<u8> {
+pub fn encode_remote_write_v1(all_series: &[Series]) -> Vec<u8> {
     let put_labels = |out: &mut ProtoWriter, put_labels: &Labels| {
         for (name, value) in put_labels {
             out.put_bytes(

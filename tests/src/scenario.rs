@@ -1,7 +1,7 @@
 //! Runs a cluster under load through a list of faults, and checks that all reads were correct, that
 //! every fault really happened, and that the cluster recovers fully after healing.
 //!
-//! The steps of [`run_scenario`] are: bootstrap, start the load, inject the faults in sequence
+//! The steps of [`run_fault_scenario`] are: bootstrap, start the load, inject the faults in sequence
 //! (each waits until writes resume, or are rejected if they must be), heal, retry writes with an
 //! unknown outcome, write to each shard, read everything back from each node, restart all nodes,
 //! read everything back again, check the histories. The seed determines the targets and timing of
@@ -49,15 +49,15 @@ pub struct Scenario {
     pub clock: Arc<dyn Clock>,
     /// The background writers and readers.
     pub load: Load,
-    /// The observed effects of each fault, as a count of held bytes, reset connections, ended
-    /// processes or failed calls.
+    /// For each kind of fault, evidence that it took effect: the number of bytes held back,
+    /// connections reset, processes ended or calls failed.
     pub fault_effects: BTreeMap<Fault, u64>,
     /// The query results that the scenario recorded in addition to those of the background readers.
     pub reads: Vec<Read>,
     /// The start, end and kind of each injected fault.
     fault_windows: Vec<(Duration, Duration, Fault)>,
-    /// The interval in which the current fault disrupted nodes (Unix ms), if that is only a part of
-    /// its duration.
+    /// The start and end (Unix ms) of the disruption caused by the current fault, if the nodes were
+    /// disrupted for only a part of the fault's duration.
     pub(crate) disruption_window: Option<(i64, i64)>,
     next_writer_id: u64,
 }
@@ -126,15 +126,15 @@ impl std::fmt::Display for Report {
 
 /// Starts a cluster with `options`, injects `faults` in sequence and checks the outcome. On
 /// failure, the error includes the seed and the path of a file with the logs of all nodes.
-pub fn run_scenario(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
+pub fn run_fault_scenario(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
     let seed = options.seed;
     let cluster = Cluster::start(options).with_context(|| format!("{name}: bootstrapping"))?;
     run_fault_scenario_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
 }
 
-/// Like [`run_scenario`], but with `background` faults active throughout. [`BackgroundFault`] must support
+/// Like [`run_fault_scenario`], but with `background` faults active throughout. [`BackgroundFault`] must support
 /// each of them.
-pub fn run_with_background_faults(
+pub fn run_scenario_with_background_faults(
     name: &str,
     options: Options,
     background: &[Fault],
@@ -146,7 +146,7 @@ pub fn run_with_background_faults(
         .map(|(report, _)| report)
 }
 
-/// Like [`run_scenario`], but uses an existing cluster and returns it. Writer IDs start at
+/// Like [`run_fault_scenario`], but uses an existing cluster and returns it. Writer IDs start at
 /// `first_writer_id`.
 pub fn run_fault_scenario_on_cluster(
     name: &str,
@@ -179,13 +179,13 @@ pub fn run_scenario_on_cluster_with_background_faults(
                 FinalChecks { name: &name, reads, fault_effects, fault_windows, next_writer_id, clock };
             checks.heal_cluster_and_verify_data(&mut cluster, load, faults)
         }
-        Err(error) => Err(add_violations_to_error(error, load, reads)),
+        Err(error) => Err(add_consistency_violations_to_error(error, load, reads)),
     };
 
     match outcome {
         Ok(report) => Ok((report, cluster)),
         Err(error) => {
-            let log_path = save_logs(&name, seed, &cluster.all_node_logs())?;
+            let log_path = save_failed_scenario_logs(&name, seed, &cluster.all_node_logs())?;
             Err(error.context(format!("{name} with seed {seed}; the logs are in {}", log_path.display())))
         }
     }
@@ -193,7 +193,7 @@ pub fn run_scenario_on_cluster_with_background_faults(
 
 /// Adds the consistency violations that clients have observed so far to an error that ended a
 /// scenario early.
-fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
+fn add_consistency_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
     let finished_load = match load.stop_clients() {
         Ok(done) => done,
         Err(load_error) => return error.context(load_error),
@@ -209,7 +209,7 @@ fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read
 pub(crate) fn check_reads_against_write_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
     let violations: Vec<String> = writers
         .iter()
-        .flat_map(|writer| history::find_violations(writer.request_history(), reads))
+        .flat_map(|writer| history::find_consistency_violations(writer.request_history(), reads))
         .map(|violation| violation.to_string())
         .collect();
     let first_violations: Vec<&String> = violations.iter().take(10).collect();
@@ -222,14 +222,14 @@ pub(crate) fn check_reads_against_write_histories(writers: &[Writer], reads: &[R
 }
 
 /// Saves the logs of a failed scenario to a temporary file and returns its path.
-pub(crate) fn save_logs(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
+pub(crate) fn save_failed_scenario_logs(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
     let path = std::env::temp_dir().join(format!("isobar-{name}-{seed}.log"));
     std::fs::write(&path, logs).with_context(|| format!("writing {}", path.display()))?;
     Ok(path)
 }
 
 /// Returns the shard of the series that a [`Writer`] sends for `instance`.
-pub fn shard_of_instance(instance: &str) -> Result<ShardId> {
+pub fn shard_for_instance_label(instance: &str) -> Result<ShardId> {
     let labels = Labels::from_pairs([("__name__", "oracle"), ("instance", instance), ("job", "oracle")])?;
     Ok(ShardMap::new_with_equal_key_ranges(SHARDS)
         .route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
@@ -237,10 +237,10 @@ pub fn shard_of_instance(instance: &str) -> Result<ShardId> {
 
 /// Returns an `instance` label value whose series all belong to `shard` and are distinct from those
 /// of the background load.
-pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
+pub fn find_instance_label_routed_to_shard(shard: ShardId) -> Result<String> {
     for n in 0..1_000 {
         let instance = format!("probe-{n}");
-        if shard_of_instance(&instance)? == shard {
+        if shard_for_instance_label(&instance)? == shard {
             return Ok(instance);
         }
     }
@@ -248,7 +248,7 @@ pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
 }
 
 /// Returns the IDs of all shards of a test cluster.
-pub fn all_shards() -> Vec<ShardId> {
+pub fn all_test_cluster_shard_ids() -> Vec<ShardId> {
     ShardMap::new_with_equal_key_ranges(SHARDS).all_shards()
 }
 
@@ -330,7 +330,7 @@ impl Scenario {
 
 fn create_probe_writer(id: u64, shard: Option<ShardId>, clock: &Arc<dyn Clock>) -> Result<Writer> {
     let instance = match shard {
-        Some(shard) => find_instance_in_shard(shard)?,
+        Some(shard) => find_instance_label_routed_to_shard(shard)?,
         None => "probe".to_owned(),
     };
     let writer = Writer::with_instances(id, 3, vec![instance], Arc::clone(clock));
@@ -367,7 +367,7 @@ impl FinalChecks<'_> {
             self.retry_unacknowledged_writes(writer, cluster)?;
         }
 
-        for (i, shard) in all_shards().into_iter().enumerate() {
+        for (i, shard) in all_test_cluster_shard_ids().into_iter().enumerate() {
             let mut writer = create_probe_writer(self.next_writer_id + i as u64, Some(shard), &self.clock)?;
             for address in &cluster.addresses {
                 let reply = writer.send_next_write(address)?;
@@ -379,7 +379,7 @@ impl FinalChecks<'_> {
         let writer_specs: Vec<WriterSpec> = writers.iter().map(Writer::sample_generation_spec).collect();
         let mut final_reader =
             Reader::new(FINAL_READER_ID, Arc::clone(&self.clock)).with_timeout(RECOVERY_TIMEOUT);
-        read_back_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
+        read_written_samples_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
 
         let outage_start_ms = self.clock.now_ms();
         for node in cluster.running_node_indexes() {
@@ -389,7 +389,7 @@ impl FinalChecks<'_> {
         if let Some(alerts) = &mut cluster.alerts {
             alerts.record_fault(outage_start_ms, self.clock.now_ms(), true);
         }
-        read_back_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
+        read_written_samples_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
 
         let failed_reads = finished_load.readers.iter().map(|reader| reader.failed).sum();
         self.reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
@@ -507,7 +507,7 @@ fn wait_for_and_verify_alert_notifications(
 }
 
 /// Reads every writer's samples and sums from every node.
-fn read_back_from_all_nodes(
+fn read_written_samples_from_all_nodes(
     reader: &mut Reader,
     writer_specs: &[WriterSpec],
     cluster: &Cluster,
@@ -530,13 +530,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_instances_and_background_load_cover_every_shard() -> Result<()> {
-        for shard in all_shards() {
-            assert_eq!(shard_of_instance(&find_instance_in_shard(shard)?)?, shard);
+    fn instance_labels_of_test_writers_map_to_every_shard() -> Result<()> {
+        for shard in all_test_cluster_shard_ids() {
+            assert_eq!(shard_for_instance_label(&find_instance_label_routed_to_shard(shard)?)?, shard);
         }
 
         let reached = (0..14)
-            .map(|n| shard_of_instance(&format!("host-{n}")))
+            .map(|n| shard_for_instance_label(&format!("host-{n}")))
             .collect::<Result<std::collections::BTreeSet<_>>>()?;
         assert_eq!(reached.len(), SHARDS as usize);
         Ok(())

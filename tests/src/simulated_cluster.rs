@@ -2,8 +2,8 @@
 //! wire encoding but in one process. The result can be compared with a local evaluation over all
 //! series.
 
-use engine::distribute::{Fragment, Partial, Plan, Pushdown, evaluate_pushdowns, plan_query};
-use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate};
+use engine::distribute::{Fragment, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query};
+use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate_promql_query};
 use model::seam::fake::MemorySource;
 use model::seam::{
     Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
@@ -100,7 +100,7 @@ impl SimulatedCluster {
         ctx: &EvalContext,
         pushdown: Pushdown,
     ) -> Result<(usize, usize), String> {
-        let plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let plan = plan_distributed_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let mut bytes = (0, 0);
         for node in 0..self.nodes.len() {
             let fragment = self.encode_query_fragment(node, plan.pushed_down_subexpressions(), ctx);
@@ -137,7 +137,7 @@ impl SimulatedCluster {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
         let ctx = fragment.eval_context(QueryBudget::unlimited());
         let partial =
-            evaluate_pushdowns(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
+            evaluate_pushed_down_subexpressions(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
         Ok(partial.map_err(|e| e.to_string())?.encode())
     }
 
@@ -153,7 +153,7 @@ impl SimulatedCluster {
         ctx: &EvalContext,
         pushdown: Pushdown,
     ) -> Result<Option<EvalResult>, String> {
-        let mut plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let mut plan = plan_distributed_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let sides: Vec<_> = plan
             .broadcast_join_operand_plans()
             .map(|side| self.gather_partial_query_results(expr, side, ctx))
@@ -168,7 +168,7 @@ impl SimulatedCluster {
         if merged.error().is_some() && pushdown != Pushdown::Nothing {
             return Ok(None);
         }
-        plan.evaluate_root(merged, ctx).map(Some).map_err(|e| e.to_string())
+        plan.evaluate_query_from_merged_partials(merged, ctx).map(Some).map_err(|e| e.to_string())
     }
 
     /// Runs the pushed-down parts of `plan` on all nodes and merges their partial results.
@@ -225,11 +225,11 @@ impl SimulatedCluster {
 ///
 /// # Errors
 /// Returns a description of the difference.
-pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -> Result<(), String> {
+pub fn check_query_results_and_annotations_match(local: &Outcome, distributed: &Outcome, query: &str) -> Result<(), String> {
     match (local, distributed) {
         (Err(a), Err(b)) if a == b => Ok(()),
         (Ok(a), Ok(b)) => {
-            check_values_equal(&a.value, &b.value)?;
+            check_promql_values_are_identical(&a.value, &b.value)?;
             let render_annotations = |result: &EvalResult| {
                 result
                     .annotations
@@ -253,22 +253,22 @@ pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -
 ///
 /// # Errors
 /// Returns a description of the difference.
-pub fn check_same_values(a: &Outcome, b: &Outcome) -> Result<(), String> {
+pub fn check_query_values_match_or_both_fail(a: &Outcome, b: &Outcome) -> Result<(), String> {
     match (a, b) {
         (Err(_), Err(_)) => Ok(()),
-        (Ok(a), Ok(b)) => check_values_equal(&a.value, &b.value),
+        (Ok(a), Ok(b)) => check_promql_values_are_identical(&a.value, &b.value),
         (a, b) => Err(format!("only one query fails: {:?}, {:?}", a.as_ref().err(), b.as_ref().err())),
     }
 }
 
 /// Evaluates `expr` over all series of `source`, without distribution.
-pub fn evaluate_locally(
+pub fn evaluate_query_without_distribution(
     expr: &Expr,
     grid: StepGrid,
     source: &dyn SeriesSource,
     ctx: &EvalContext,
 ) -> Outcome {
-    evaluate(expr, grid, source, ctx).map_err(|e| e.to_string())
+    evaluate_promql_query(expr, grid, source, ctx).map_err(|e| e.to_string())
 }
 
 fn floats_are_identical(a: f64, b: f64) -> bool {
@@ -291,7 +291,7 @@ fn histograms_are_identical(a: &Histogram, b: &Histogram) -> bool {
     normalize_nans(a).is_bitwise_equal(&normalize_nans(b))
 }
 
-fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
+fn check_promql_values_are_identical(a: &Value, b: &Value) -> Result<(), String> {
     let equal = match (a, b) {
         (Value::Scalar(a), Value::Scalar(b)) => {
             a.timestamp == b.timestamp && floats_are_identical(a.value, b.value)

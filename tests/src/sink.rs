@@ -51,7 +51,7 @@ impl Sink {
                 std::thread::spawn(move || {
                     // An error means that the sender disconnected, possibly in the middle of a
                     // request.
-                    let _ = serve_connection(stream, &state);
+                    let _ = serve_mock_remote_write_connection(stream, &state);
                 });
             }
         });
@@ -81,7 +81,7 @@ impl Sink {
     }
 }
 
-fn serve_connection(mut stream: TcpStream, shared: &Mutex<(SinkRecord, u16)>) -> Result<()> {
+fn serve_mock_remote_write_connection(mut stream: TcpStream, shared: &Mutex<(SinkRecord, u16)>) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
         let mut line = String::new();
@@ -142,12 +142,12 @@ fn decode_write_request(
 
     let body = snap::raw::Decoder::new().decompress_vec(body)?;
     let mut decoded = Vec::new();
-    for (_, series) in decode_fields(&body)?.into_iter().filter(|(number, _)| *number == 1) {
+    for (_, series) in decode_protobuf_fields(&body)?.into_iter().filter(|(number, _)| *number == 1) {
         let mut labels = Labels::new();
         let mut samples = Vec::new();
         let mut previous_name = String::new();
-        for (number, field) in decode_fields(series.require_bytes()?)? {
-            let inner = decode_fields(field.require_bytes()?)?;
+        for (number, field) in decode_protobuf_fields(series.require_bytes()?)? {
+            let inner = decode_protobuf_fields(field.require_bytes()?)?;
             let find_field =
                 |number| inner.iter().find(|(found, _)| *found == number).map(|(_, field)| field);
             if number == 1 {
@@ -192,7 +192,7 @@ impl<'a> Field<'a> {
     }
 }
 
-fn decode_fields(mut rest: &[u8]) -> Result<Vec<(u64, Field<'_>)>> {
+fn decode_protobuf_fields(mut rest: &[u8]) -> Result<Vec<(u64, Field<'_>)>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {
         let tag = read_varint(&mut rest)?;

@@ -13,7 +13,7 @@ use crate::node::Node;
 ///
 /// # Errors
 /// Fails if the node does not start. The error includes its log.
-pub fn spawn_node(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
+pub fn spawn_node_of_three_node_cluster(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
     let mut args = vec![
         "--cluster.name=eu".to_owned(),
         "--cluster.bootstrap-expect=3".to_owned(),
@@ -35,10 +35,10 @@ pub fn spawn_node(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) ->
 /// Fails if a node does not start or the cluster does not become healthy in time. The error
 /// includes the node's log.
 pub fn start_cluster(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> {
-    let (first, address) = spawn_node(dir, "a", None, flags)?;
+    let (first, address) = spawn_node_of_three_node_cluster(dir, "a", None, flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(spawn_node(dir, name, Some(&address), flags)?.0);
+        nodes.push(spawn_node_of_three_node_cluster(dir, name, Some(&address), flags)?.0);
     }
 
     for node in &mut nodes {

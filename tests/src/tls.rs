@@ -117,14 +117,14 @@ impl Security {
                 let upstream = upstream.clone();
                 let config = Arc::clone(&config);
                 // If forwarding fails, the client only sees a closed connection.
-                std::thread::spawn(move || forward_requests(client, &upstream, config));
+                std::thread::spawn(move || forward_http_requests_over_tls(client, &upstream, config));
             }
         });
         Ok(address)
     }
 }
 
-fn forward_requests(client: TcpStream, upstream: &str, config: Arc<ClientConfig>) -> Result<()> {
+fn forward_http_requests_over_tls(client: TcpStream, upstream: &str, config: Arc<ClientConfig>) -> Result<()> {
     let socket = TcpStream::connect(upstream)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(CLUSTER_TIMEOUT))?;

@@ -1,7 +1,7 @@
 //! Builds compressed request bodies for remote write 1.0 and remote read, as a third-party client
 //! would send them.
 
-use super::remote_write::{ProtoWriter, Series, encode_v1};
+use super::remote_write::{ProtoWriter, Series, encode_remote_write_v1};
 
 /// A builder for a remote write 1.0 request.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl WriteRequest {
                 series = series.with_exemplar(*timestamp, *value, labels);
             }
         }
-        self.0.extend(encode_v1(&[series]));
+        self.0.extend(encode_remote_write_v1(&[series]));
         self
     }
 

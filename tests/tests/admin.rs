@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 /// Returns the total size of the database's SST files in bytes.
 fn sst_bytes(data: &Path) -> Result<u64> {
@@ -27,7 +27,7 @@ fn post_without_body(node: &Node, path: &str) -> Result<(u16, Value)> {
 }
 
 /// Writes 100 series for each of two jobs, with 200 incompressible samples each.
-fn write_two_jobs(node: &Node, base: i64) -> Result<()> {
+fn write_samples_for_two_jobs(node: &Node, base: i64) -> Result<()> {
     let mut state = 7u64;
     for job in ["kept", "gone"] {
         let mut batch = Vec::new();
@@ -44,7 +44,7 @@ fn write_two_jobs(node: &Node, base: i64) -> Result<()> {
             batch.push(series);
         }
 
-        let response = send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&batch))?;
+        let response = send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&batch))?;
         ensure!(response.status == 204, "{response:?}");
     }
     Ok(())
@@ -58,7 +58,7 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     let node = Node::start(&data, &flags)?;
     let base = SystemClock::new().now_ms() / 15_000 * 15_000;
     let eval_time = Some(base as f64 / 1e3);
-    write_two_jobs(&node, base)?;
+    write_samples_for_two_jobs(&node, base)?;
 
     ensure!(
         post_without_body(&node, "/api/v1/admin/tsdb/clean_tombstones")?.0 == 204,
@@ -88,7 +88,7 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     ensure!(status == 200 && name.len() == "20060102T150405Z-0123456789abcdef".len(), "{status} {response}");
     let later = Series::from_labels(&[("__name__", "later"), ("job", "kept"), ("instance", "x")])
         .with_float(base, 1.0);
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&[later]))?.status == 204);
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[later]))?.status == 204);
 
     // A node starts from the snapshot while the original runs, and restarts after both have
     // accepted new writes.
@@ -105,7 +105,7 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     let restored_only = Series::from_labels(&[("__name__", "own"), ("job", "kept"), ("instance", "i1")])
         .with_float(base, 2.0);
     ensure!(
-        send_write_request(&mut restored.client(), Version::V2, None, &encode_v2(&[restored_only]))?.status
+        send_write_request(&mut restored.client(), Version::V2, None, &encode_remote_write_v2(&[restored_only]))?.status
             == 204
     );
     restored.kill()?;

@@ -14,10 +14,10 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::Node;
-use tests::peer::{debian_prometheus, start_prometheus};
+use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::power::{self, Disk};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
-use tests::remote_write::{Series, Version, encode_v1, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
 
@@ -45,7 +45,7 @@ fn write_scrape_and_forward_config(dir: &Path, stubs: &Stubs, targets: &[&str], 
 
 /// Returns the distinct sequence numbers of the scrapes of `path` that reached `sink`, in order of
 /// first arrival.
-fn forwarded_scrape_numbers(sink: &Sink, path: &str) -> Vec<i64> {
+fn sequence_numbers_of_forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
     let mut seen = std::collections::BTreeSet::new();
     let samples = sink.accepted_samples(METRIC, &[("job", path), ("site", "north")]);
     samples.iter().map(|(_, value)| *value as i64).filter(|number| seen.insert(*number)).collect()
@@ -68,7 +68,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
 
     let mut agent = Node::start(&data, &flags)?;
     agent.poll_until_some(TIMEOUT, "samples arrive", |_| {
-        Ok((forwarded_scrape_numbers(&sink, "b").len() > 5).then_some(()))
+        Ok((sequence_numbers_of_forwarded_scrapes(&sink, "b").len() > 5).then_some(()))
     })?;
     ensure!(!data.try_exists()?, "an agent has no store");
     let (status, response) = agent.http_get("/api/v1/query?query=up")?;
@@ -95,13 +95,13 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     let scrape_count = stubs.recorded_scrapes().len() as i64;
     agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
         let has_caught_up =
-            |path| forwarded_scrape_numbers(&sink, path).last().is_some_and(|number| *number >= scrape_count);
+            |path| sequence_numbers_of_forwarded_scrapes(&sink, path).last().is_some_and(|number| *number >= scrape_count);
         Ok((has_caught_up("a") && has_caught_up("b")).then_some(()))
     })?;
 
     let scrapes = stubs.recorded_scrapes();
     for path in ["a", "b"] {
-        let arrived = forwarded_scrape_numbers(&sink, path);
+        let arrived = sequence_numbers_of_forwarded_scrapes(&sink, path);
         ensure!(arrived.is_sorted(), "out of order: {arrived:?}");
         let scraped = (0..scrape_count).filter(|number| scrapes[*number as usize].path.ends_with(path));
         let lost: Vec<i64> = scraped.filter(|number| !arrived.contains(number)).collect();
@@ -136,7 +136,7 @@ fn query_prometheus_value(address: &str, expression: &str) -> Result<Option<f64>
 
 #[test]
 fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
-    let prometheus = debian_prometheus();
+    let prometheus = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -223,7 +223,7 @@ fn an_agent_rejects_unsupported_configurations() -> Result<()> {
 
 #[test]
 fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 
@@ -247,7 +247,7 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
         let mut agent = Node::start(&dir.path().join("none"), &flags)?;
         for _ in 0..writes {
             let timestamp = SystemClock::new().now_ms().max(acked.last().map_or(0, |last| last + 1));
-            let body = encode_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)]);
+            let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)]);
             let response = send_write_request(&mut agent.client(), Version::V1, None, &body)?;
             ensure!(response.status == 204, "{response:?}");
             acked.push(timestamp);

@@ -10,7 +10,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::peer;
-use tests::receivers::{Receivers, threshold_rules};
+use tests::receivers::{Receivers, rule_file_with_threshold_alert};
 use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ fn write_config_files(dir: &Path, rules: &str, alertmanager: &str) -> Result<()>
 }
 
 /// Starts a node with the given rule file and Alertmanager configuration.
-fn start_node(dir: &Path, rules: &str, alertmanager: &str) -> Result<Node> {
+fn start_node_with_alerting_config(dir: &Path, rules: &str, alertmanager: &str) -> Result<Node> {
     write_config_files(dir, rules, alertmanager)?;
     let flags = [
         format!("--config.file={}", dir.join("prometheus.yml").display()),
@@ -52,10 +52,10 @@ receivers:
   slack_configs: [{{channel: '#ops', text: '{{{{ range .Alerts }}}}{{{{ .Annotations.summary }}}}{{{{ end }}}}'}}]
 "
     );
-    let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
+    let mut node = start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
 
     let hook = node.poll_until_some(TIMEOUT, "the webhook", |_| {
-        Ok(receivers.find_body("/hook", |body| body["status"] == "firing"))
+        Ok(receivers.find_notification_body("/hook", |body| body["status"] == "firing"))
     })?;
     let alert = &hook["alerts"][0];
     ensure!(
@@ -71,7 +71,7 @@ receivers:
     ensure!(hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}", "{hook}");
 
     let slack =
-        node.poll_until_some(TIMEOUT, "slack", |_| Ok(receivers.find_body("/slack/canary", |_| true)))?;
+        node.poll_until_some(TIMEOUT, "slack", |_| Ok(receivers.find_notification_body("/slack/canary", |_| true)))?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
     ensure!(
         slack["channel"] == "#ops" && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
@@ -84,10 +84,10 @@ receivers:
             .filter(|value| *value == 1.0))
     })?;
 
-    std::fs::write(dir.path().join("rules.yml"), threshold_rules(50))?;
+    std::fs::write(dir.path().join("rules.yml"), rule_file_with_threshold_alert(50))?;
     node.send_signal("HUP")?;
     node.poll_until_some(TIMEOUT, "the resolved notification", |_| {
-        Ok(receivers.find_body("/hook", |body| body["status"] == "resolved"))
+        Ok(receivers.find_notification_body("/hook", |body| body["status"] == "resolved"))
     })?;
     node.poll_until_some(TIMEOUT, "no ALERTS", |node| {
         Ok(node.query_value("ALERTS", None)?.is_none().then_some(()))
@@ -121,8 +121,8 @@ receivers:
 "
     );
 
-    let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
-    node.poll_until_some(TIMEOUT, "the webhook", |_| Ok(receivers.find_body("/hook", |_| true)))?;
+    let mut node = start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
+    node.poll_until_some(TIMEOUT, "the webhook", |_| Ok(receivers.find_notification_body("/hook", |_| true)))?;
 
     // The webhook that never responds and the one whose response never ends are both retried.
     let attempts = |path: &str| receivers.notifications_at(path).len();
@@ -186,7 +186,7 @@ fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
 #[test]
 fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_node(dir.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
+    let mut node = start_node_with_alerting_config(dir.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
     node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
         post_json(node, "/api/v2/alerts", &json!([])).map(Some)
     })?;
@@ -205,7 +205,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let alertmanager = two_webhooks_config(&receivers.address);
-    let mut node = start_node(dir.path(), NO_RULES, &alertmanager)?;
+    let mut node = start_node_with_alerting_config(dir.path(), NO_RULES, &alertmanager)?;
     let build_alert = |name: &str, extra_fields: Value| {
         let mut alert = json!({"labels": {"alertname": name, "severity": "critical"}});
         alert
@@ -235,7 +235,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     })?;
     node.kill()?;
 
-    let mut restarted = start_node(dir.path(), NO_RULES, &alertmanager)?;
+    let mut restarted = start_node_with_alerting_config(dir.path(), NO_RULES, &alertmanager)?;
     let restored_alert = restarted.poll_until_some(TIMEOUT, "the alert", |node| {
         let (status, body) = node.http_get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
@@ -247,7 +247,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     post_json(&restarted, "/api/v2/alerts", &build_alert("Quiet", json!({}))?)?;
     post_json(&restarted, "/api/v2/alerts", &build_alert("New", json!({}))?)?;
     restarted.poll_until_some(TIMEOUT, "the new alert", |_| {
-        Ok(receivers.find_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
+        Ok(receivers.find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
 
     let (status, _) =
@@ -259,7 +259,7 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         &build_alert("Known", json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}))?,
     )?;
     restarted.poll_until_some(TIMEOUT, "the first alert is resolved", |_| {
-        Ok(receivers.find_body("/pager", |body| {
+        Ok(receivers.find_notification_body("/pager", |body| {
             body["status"] == "resolved" && body["groupLabels"]["alertname"] == "Known"
         }))
     })?;
@@ -291,7 +291,7 @@ fn run_alert_cli(mut command: Command, address: &str, args: &[&str]) -> Result<S
 }
 
 /// Runs the common amtool commands through `run` and checks their output.
-fn check_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
+fn run_and_verify_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
     run(&["alert", "add", "Full", "disk=sda", "severity=critical", "--annotation=summary=it is full"])?;
     let alerts = run(&["alert", "query", "disk=sda"])?;
     ensure!(alerts.contains("Full") && alerts.contains("it is full"), "{alerts}");
@@ -326,16 +326,16 @@ fn amtool_works_unchanged() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let mut node =
-        start_node(dir.path(), NO_RULES, &(two_webhooks_config(&receivers.address) + UNUSED_RECEIVERS))?;
+        start_node_with_alerting_config(dir.path(), NO_RULES, &(two_webhooks_config(&receivers.address) + UNUSED_RECEIVERS))?;
 
     for prefix in ["", "/alertmanager"] {
         let address = format!("{}{prefix}", node.address);
-        check_amtool_commands(|args| run_alert_cli(Command::new(&amtool), &address, args))?;
+        run_and_verify_amtool_commands(|args| run_alert_cli(Command::new(&amtool), &address, args))?;
         run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
 
     node.poll_until_some(TIMEOUT, "the alert", |_| {
-        Ok(receivers.find_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
+        Ok(receivers.find_notification_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
     })?;
     node.stop()?;
     Ok(())
@@ -345,7 +345,7 @@ fn amtool_works_unchanged() -> Result<()> {
 fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let mut node = start_node(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
+    let mut node = start_node_with_alerting_config(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
     let address = node.address.clone();
     let isobar = |args: &[&str]| {
         let args = if args[0] == "alert" { &args[1..] } else { args };
@@ -354,7 +354,7 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
         run_alert_cli(command, &address, args)
     };
 
-    check_amtool_commands(isobar)?;
+    run_and_verify_amtool_commands(isobar)?;
     node.poll_until_some(TIMEOUT, "the notification log entry", |_| {
         Ok(isobar(&["log", "pager"])?.contains("Full").then_some(()))
     })?;
@@ -442,7 +442,7 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
     let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
     let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
     let node =
-        &nodes[(wait_until("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
+        &nodes[(poll_until_some_or_timeout("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
 
     let get = |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
     let send_as_karma = |method: &str, path: &str, body: &Value| -> Result<Value> {
@@ -472,7 +472,7 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         "startsAt": "2020-01-01T00:00:00.000Z", "endsAt": "2100-01-01T00:00:00.000Z", "createdBy": "me", "comment": "ACK!",
     });
     let id =
-        wait_until("a silence is created", || send_as_karma("POST", "/api/v2/silences", &silence).map(Some))?
+        poll_until_some_or_timeout("a silence is created", || send_as_karma("POST", "/api/v2/silences", &silence).map(Some))?
             ["silenceID"]
             .clone();
 
@@ -492,7 +492,7 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
     ensure!(send_as_karma("POST", "/api/v2/silences", &silence)?["silenceID"] == id, "an edit keeps the ID");
 
     send_as_karma("DELETE", &format!("/api/v2/silence/{}", id.as_str().context("an ID")?), &Value::Null)?;
-    wait_until("the alert is active", || {
+    poll_until_some_or_timeout("the alert is active", || {
         Ok((get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active").then_some(()))
     })
 }
@@ -514,7 +514,7 @@ fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
 }
 
 /// Polls `poll` until it returns a value. Errors are retried until the timeout.
-fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+fn poll_until_some_or_timeout<T>(description: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let clock = SystemClock::new();
     let deadline = clock.monotonic_time() + TIMEOUT;
     loop {
@@ -536,14 +536,14 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
-        let holder = wait_until("a node holds the alerting lease", || find_lease_holder(&nodes))?;
+        let holder = poll_until_some_or_timeout("a node holds the alerting lease", || find_lease_holder(&nodes))?;
         // Every node accepts alerts, whether or not it holds the alerting lease.
         let other = (holder + 1) % 3;
         post_json(&nodes[other], "/api/v2/alerts", &build_alert_burst(round))?;
         // Wait only for the first notification, so that the others are still queued or in flight
         // when the node is killed.
-        wait_until("the first notification of the round", || {
-            Ok(receivers.find_body("/pager", |body| {
+        poll_until_some_or_timeout("the first notification of the round", || {
+            Ok(receivers.find_notification_body("/pager", |body| {
                 alertname_of_notification(body).starts_with(&format!("Burst{round}x"))
             }))
         })?;
@@ -557,7 +557,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) = three_nodes::spawn_node(dir.path(), name, Some(&address), &[&config])?;
+        let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?;
         restarted.wait_until_ready()?;
         names.push(name);
         nodes.push(restarted);
@@ -574,7 +574,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     let mut repeats = 0;
     for name in (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}"))) {
         let mut keys =
-            wait_until(&name, || Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty())))?;
+            poll_until_some_or_timeout(&name, || Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty())))?;
         repeats += keys.len() - 1;
         keys.dedup();
         ensure!(keys.len() == 1, "{name} was notified with different keys: {keys:?}");
@@ -665,7 +665,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     let isobar_received = Receivers::start()?;
     let alertmanager_received = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let node = start_node(dir.path(), NO_RULES, &complex_routing_config(&isobar_received.address))?;
+    let node = start_node_with_alerting_config(dir.path(), NO_RULES, &complex_routing_config(&isobar_received.address))?;
 
     let config = dir.path().join("theirs.yml");
     std::fs::write(&config, complex_routing_config(&alertmanager_received.address))?;
@@ -696,7 +696,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
         Ok(())
     };
 
-    wait_until("Debian's Alertmanager is ready", || {
+    poll_until_some_or_timeout("Debian's Alertmanager is ready", || {
         let ready = benches::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
         Ok(ready.ok().filter(|(status, _)| *status == 200))
     })?;
@@ -741,7 +741,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
             .map(|labels| alert(labels, "2026-01-02T03:04:05.678Z", far_future))
             .collect(),
     )?;
-    wait_until("the outage notification arrives", || {
+    poll_until_some_or_timeout("the outage notification arrives", || {
         Ok((!normalized_notifications(&isobar_received).is_empty()
             && !normalized_notifications(&alertmanager_received).is_empty())
         .then_some(()))
@@ -756,7 +756,7 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     )?;
 
     let check_same_notifications = |description: &str, count: usize| -> Result<()> {
-        wait_until(description, || {
+        poll_until_some_or_timeout(description, || {
             Ok((normalized_notifications(&isobar_received).len() >= count
                 && normalized_notifications(&alertmanager_received).len() >= count)
                 .then_some(()))

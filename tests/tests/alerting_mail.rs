@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use tests::node::Node;
-use tests::receivers::threshold_rules;
+use tests::receivers::rule_file_with_threshold_alert;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -144,7 +144,7 @@ receivers:
     };
 
     write_alertmanager_config("")?;
-    std::fs::write(path.join("rules.yml"), threshold_rules(41))?;
+    std::fs::write(path.join("rules.yml"), rule_file_with_threshold_alert(41))?;
     std::fs::write(
         path.join("prometheus.yml"),
         "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: alertmanager.yml}\n",

@@ -87,8 +87,9 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let config = write_config_files(dir.path(), &receivers.address)?;
     let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
 
-    // As in Prometheus, a new group lists its alerts two evaluations before it stores them. Only
-    // stored state survives a node failure.
+    // As in Prometheus, a new rule group lists its alerts in the API two evaluations before it
+    // writes their `ALERTS_FOR_STATE` series. Wait for those, because only stored alert state
+    // survives a node failure.
     nodes[0].poll_until_some(TIMEOUT, "all alerts are stored", |node| {
         let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
         Ok(stored.as_array().filter(|all| all.len() == GROUPS).map(drop))
@@ -124,10 +125,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.kill()?;
     }
     drop(address);
-    let (first, address) = three_nodes::spawn_node(dir.path(), killed, None, &[&config])?;
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), killed, None, &[&config])?;
     nodes.push(first);
     for name in names {
-        nodes.push(three_nodes::spawn_node(dir.path(), name, Some(&address), &[&config])?.0);
+        nodes.push(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -229,13 +230,13 @@ receivers:
     let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
     node.poll_until_some(TIMEOUT, "the pager", |_| {
-        Ok(receivers.find_body("/pager", |body| body["groupLabels"]["alertname"] == "Second"))
+        Ok(receivers.find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "Second"))
     })?;
 
     post_alert(&node, "First", "2")?;
     node.poll_until_some(TIMEOUT, "an update of the first group", |_| {
         Ok(receivers
-            .find_body("/pager", |body| body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)))
+            .find_notification_body("/pager", |body| body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)))
     })?;
     ensure!(
         receivers.notifications_at("/pager").len() == before + 2,
@@ -305,14 +306,14 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         &receivers.address,
         &alert_rules(1).replace("15s", "0s"),
     )?;
-    // With this resend delay, alerts are valid for 4 s, far less than it takes the built-in
-    // `IsobarQuorumLost` alert to fire.
+    // With a resend delay of 1 s, an alert that is not resent expires after 4 s, long before the
+    // built-in `IsobarQuorumLost` alert fires.
     let flags = [config.as_str(), "--rules.alert.resend-delay=1s", "--cluster.shards=2"];
 
-    let (first, address) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) = three_nodes::spawn_node(dir.path(), name, Some(&address), &flags)?;
+        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?;
         nodes.push((name, node, address));
     }
     nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
@@ -332,7 +333,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     let before = receivers.notifications_at(EXTERNAL_ALERTS_PATH).len();
 
     let notification = survivor.poll_until_some(TIMEOUT, "the built-in alert", |_| {
-        Ok(receivers.find_body("/team", |body| body["groupLabels"]["alertname"] == QUORUM_LOST))
+        Ok(receivers.find_notification_body("/team", |body| body["groupLabels"]["alertname"] == QUORUM_LOST))
     })?;
     ensure!(
         notification["commonLabels"]
@@ -347,7 +348,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(()))
     })?;
 
-    let restart = |name: &&str| Ok(three_nodes::spawn_node(dir.path(), name, Some(&address), &flags)?.0);
+    let restart = |name: &&str| Ok(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?.0);
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
@@ -380,8 +381,8 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let dir = tempfile::tempdir()?;
     receivers.set_mock_receiver_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
     // Each rule group has an alert that is too large for any receiver, one that the external
-    // Alertmanager rejects, and a valid one. Nodes without the alerting lease therefore also
-    // evaluate all three kinds.
+    // Alertmanager rejects, and a valid one. The groups are spread over the nodes, so nodes that do
+    // not hold the alerting lease also produce all three kinds.
     let group = |n: usize| {
         format!(
             "- name: g{n}
@@ -431,11 +432,11 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let flags = [config.as_str(), "--cluster.shards=1"];
     three_nodes::start_cluster(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
 
-    let (mut node, _) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
+    let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
     let notification = node
-        .poll_until_some(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_body("/team", |_| true)))?;
+        .poll_until_some(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_notification_body("/team", |_| true)))?;
     let summary = notification["commonAnnotations"]["summary"].to_string();
     ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{notification}");
     Ok(())

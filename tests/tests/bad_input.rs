@@ -13,7 +13,7 @@ use model::Histogram;
 use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
-use tests::remote_write::{ProtoWriter, Series, encode_v2};
+use tests::remote_write::{ProtoWriter, Series, encode_remote_write_v2};
 use tests::wire::{WriteRequest, compress_snappy, encode_read_request};
 
 const V2_CONTENT_TYPE: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
@@ -528,7 +528,7 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         };
         change(&mut histogram);
         let series = Series::from_labels(&[("__name__", "bad")]).with_histogram(now, histogram);
-        Case(name, send(&encode_v2(&[series])), 400, "invalid_histogram")
+        Case(name, send(&encode_remote_write_v2(&[series])), 400, "invalid_histogram")
     };
 
     let metadata = series_with_refs(&[1, 2])
@@ -755,7 +755,7 @@ fn all_bad_input_cases(now: i64) -> Vec<Case> {
 /// Sends `request` and returns the status and the response text. For [`Request::Malformed`] the
 /// status is 0, whether the server closed the connection or responded with a 4xx status such as 400
 /// or 431.
-fn send_request(node: &Node, request: &Request) -> Result<(u16, String)> {
+fn send_bad_input_request(node: &Node, request: &Request) -> Result<(u16, String)> {
     let form = [("Content-Type", "application/x-www-form-urlencoded")];
     let (status, body) = match request {
         Request::Get(path) => node.client().fetch_status_and_body("GET", path, &[], &[])?,
@@ -822,7 +822,7 @@ fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
     for Case(name, request, expected_status, expected) in all_bad_input_cases(now) {
         node.reset_peak_memory()?;
         let before = node.memory_kb("VmRSS")?;
-        let (status, text) = send_request(&node, &request).with_context(|| name.to_owned())?;
+        let (status, text) = send_bad_input_request(&node, &request).with_context(|| name.to_owned())?;
         let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
 
         // Unescape the quotes of a JSON response, so that the expected text can match.

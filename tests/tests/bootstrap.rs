@@ -29,8 +29,9 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
     // Start several pairs of nodes, because the race between bootstrapping and joining depends on
     // the timing of their hello requests.
     for delay in [400, 500, 600, 700] {
-        // Addresses on 127.0.0.2 sort after the nodes' own, so the response that a relay delays is
-        // the one that decides between bootstrapping and joining.
+        // The relays listen on 127.0.0.2, which sorts after the nodes' own addresses. A node
+        // therefore processes the relay's delayed handshake response last, and that response
+        // decides whether it bootstraps or joins a cluster.
         let relays = [TcpListener::bind("127.0.0.2:0")?, TcpListener::bind("127.0.0.2:0")?];
         let joins = [relays[1].local_addr()?, relays[0].local_addr()?];
         for ((listener, join), relay_delay_ms) in relays.into_iter().zip(joins).zip([delay, 800]) {

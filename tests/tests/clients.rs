@@ -12,7 +12,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::{LaunchOptions, Node};
-use tests::peer::{ChildGuard, debian_prometheus, debian_prometheus_binary};
+use tests::peer::{ChildGuard, debian_prometheus_server_path, debian_prometheus_binary};
 use tests::wire::WriteRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ fn start_node_with_data(dir: &Path, flags: &[&str]) -> Result<(Node, i64)> {
     Ok((node, end / 1_000))
 }
 
-fn run_command(binary: &str, dir: &Path, args: &[&str]) -> Result<String> {
+fn run_binary_and_capture_stdout(binary: &str, dir: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(binary).args(args).current_dir(dir).output()?;
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
@@ -56,7 +56,7 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     let server = format!("http://{}", node.address);
     let time_flag = format!("--time={end}");
 
-    let instant = run_command(
+    let instant = run_binary_and_capture_stdout(
         &promtool,
         dir.path(),
         &["query", "instant", &time_flag, &server, "seen{instance=\"a\"}"],
@@ -64,22 +64,22 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     ensure!(instant.starts_with("seen{instance=\"a\", job=\"client\"} => 19.66"), "{instant}");
     let start = format!("--start={}", end - 60);
     let stop = format!("--end={end}");
-    let range = run_command(
+    let range = run_binary_and_capture_stdout(
         &promtool,
         dir.path(),
         &["query", "range", &start, &stop, "--step=30s", &server, "sum by (job) (seen)"],
     )?;
     ensure!(range.lines().count() == 4, "{range}");
 
-    let series = run_command(&promtool, dir.path(), &["query", "series", "--match=seen", &server])?;
+    let series = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "series", "--match=seen", &server])?;
     ensure!(series.lines().count() == 2 && series.contains("instance=\"b\""), "{series}");
-    let labels = run_command(&promtool, dir.path(), &["query", "labels", &server, "instance"])?;
+    let labels = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "labels", &server, "instance"])?;
     ensure!(labels.split_whitespace().collect::<Vec<_>>() == ["a", "b"], "{labels}");
     let error =
-        run_command(&promtool, dir.path(), &["query", "instant", &server, "sum("]).unwrap_err().to_string();
+        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "instant", &server, "sum("]).unwrap_err().to_string();
     ensure!(error.contains("parse error"), "{error}");
 
-    run_command(&promtool, dir.path(), &["debug", "all", &server])?;
+    run_binary_and_capture_stdout(&promtool, dir.path(), &["debug", "all", &server])?;
     ensure!(dir.path().join("debug.tar.gz").metadata()?.len() > 1_000);
 
     // `promtool push metrics` exists since 2.46, and Debian's is older, so emulate it: one series
@@ -251,7 +251,7 @@ fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuar
     Ok((ChildGuard(child), address))
 }
 
-fn query_range(address: &str, expression: &str, start: i64, end: i64) -> Result<Value> {
+fn fetch_range_query_result(address: &str, expression: &str, start: i64, end: i64) -> Result<Value> {
     let path =
         format!("/api/v1/query_range?query={}&start={start}&end={end}&step=10", percent_encode(expression));
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
@@ -260,7 +260,7 @@ fn query_range(address: &str, expression: &str, start: i64, end: i64) -> Result<
 
 #[test]
 fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
-    let binary = debian_prometheus();
+    let binary = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -283,9 +283,9 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
     // Samples from before Prometheus started can only come from remote read.
     let start = end - 590;
     let stop = end - 120;
-    let isobar_result = query_range(&node.address, "seen", start, stop)?;
+    let isobar_result = fetch_range_query_result(&node.address, "seen", start, stop)?;
     let prometheus_result = node.poll_until_some(TIMEOUT, "remote read", |_| {
-        let found = query_range(&address, "seen", start, stop)?;
+        let found = fetch_range_query_result(&address, "seen", start, stop)?;
         Ok((found.as_array().map(Vec::len) == Some(2)).then_some(found))
     })?;
     for series in isobar_result.as_array().context("a matrix")? {
@@ -299,7 +299,7 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
         ensure!(other["values"] == series["values"], "{other}\n{series}");
     }
 
-    let missing = query_range(&address, "nothing_of_that_name", start, stop)?;
+    let missing = fetch_range_query_result(&address, "nothing_of_that_name", start, stop)?;
     ensure!(missing == serde_json::json!([]), "{missing}");
 
     // Prometheus scrapes the federation endpoint successfully, and its series have the external
@@ -347,9 +347,9 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
         let path = path.clone();
         std::thread::spawn(move || Client::new(&address).fetch_status_and_body("GET", &path, &[], &[]))
     };
-    // A query is listed as active on arrival, but is recorded for the crash report of the next
-    // start only just before its evaluation. Non-zero memory use shows that the evaluation has
-    // begun.
+    // Wait until the query uses memory, which shows that its evaluation has begun. Only then is it
+    // in the active query file that the next start reports after a crash; the API lists it as
+    // active from its arrival.
     let running_query_id = |n: &Node| -> Result<Option<u64>> {
         let queries = n.get_api_data("/api/v1/status/active_queries")?;
         let found = queries.as_array().context("a list")?.iter().find(|q| q["query"] == slow).cloned();
@@ -489,7 +489,7 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     for host in ["127.0.0.1", "[::1]", "localhost"] {
         let url = format!("http://{host}:9090/-/healthy");
         let response =
-            run_command("nsenter", working_dir, &["-t", &pid, "-n", "curl", "-s", "-S", "-g", &url])?;
+            run_binary_and_capture_stdout("nsenter", working_dir, &["-t", &pid, "-n", "curl", "-s", "-S", "-g", &url])?;
         ensure!(response.contains("Healthy"), "{host}: {response}");
     }
     node.stop()?;
@@ -503,7 +503,7 @@ fn unescaped_urls_and_multipart_forms_are_accepted() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (node, end) = start_node_with_data(dir.path(), &["--web.enable-admin-api"])?;
     let server = format!("http://{}", node.address);
-    let curl = |args: &[&str]| run_command("curl", dir.path(), &[&["-s", "-S", "-g"][..], args].concat());
+    let curl = |args: &[&str]| run_binary_and_capture_stdout("curl", dir.path(), &[&["-s", "-S", "-g"][..], args].concat());
     let time = end.to_string();
 
     for (path, expected) in [

@@ -11,7 +11,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 use tests::wire::encode_read_request;
 
@@ -28,7 +28,7 @@ fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
     Ok(three_nodes::start_cluster(dir, &flags)?.0)
 }
 
-fn exponential_histogram(step: u32) -> Histogram {
+fn example_exponential_histogram(step: u32) -> Histogram {
     let base_count = f64::from(step);
     Histogram {
         integer: true,
@@ -45,7 +45,7 @@ fn exponential_histogram(step: u32) -> Histogram {
     }
 }
 
-fn custom_bucket_histogram(step: u32) -> Histogram {
+fn example_custom_bucket_histogram(step: u32) -> Histogram {
     let base_count = f64::from(step);
     Histogram {
         integer: true,
@@ -59,7 +59,7 @@ fn custom_bucket_histogram(step: u32) -> Histogram {
     }
 }
 
-fn gauge_histogram(step: u32) -> Histogram {
+fn example_gauge_histogram(step: u32) -> Histogram {
     let base_count = f64::from(step) + 0.25;
     Histogram {
         integer: false,
@@ -93,9 +93,9 @@ fn series_of_every_sample_type(base: i64) -> Vec<Series> {
         series.push(floats);
 
         for (name, build_histogram) in [
-            ("exponential_seconds", exponential_histogram as fn(u32) -> Histogram),
-            ("custom_seconds", custom_bucket_histogram),
-            ("gauge_seconds", gauge_histogram),
+            ("exponential_seconds", example_exponential_histogram as fn(u32) -> Histogram),
+            ("custom_seconds", example_custom_bucket_histogram),
+            ("gauge_seconds", example_gauge_histogram),
         ] {
             let mut histogram_series = new_series(name);
             histogram_series.metadata =
@@ -130,20 +130,20 @@ fn otlp_request(base: i64) -> String {
 }
 
 /// Sorts all lists of objects in a response, because series are returned in no particular order.
-fn sort_response(mut response: Value) -> Value {
-    fn sort_lists(value: &mut Value) {
+fn sort_object_arrays_in_json_response(mut response: Value) -> Value {
+    fn sort_json_object_arrays_recursively(value: &mut Value) {
         match value {
             Value::Array(list) => {
-                list.iter_mut().for_each(sort_lists);
+                list.iter_mut().for_each(sort_json_object_arrays_recursively);
                 if list.iter().all(Value::is_object) {
                     list.sort_by_key(ToString::to_string);
                 }
             }
-            Value::Object(map) => map.values_mut().for_each(sort_lists),
+            Value::Object(map) => map.values_mut().for_each(sort_json_object_arrays_recursively),
             _ => {}
         }
     }
-    sort_lists(&mut response);
+    sort_json_object_arrays_recursively(&mut response);
     response
 }
 
@@ -158,7 +158,7 @@ fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
         &mut nodes[0].client(),
         Version::V2,
         None,
-        &encode_v2(&series_of_every_sample_type(base)),
+        &encode_remote_write_v2(&series_of_every_sample_type(base)),
     )?;
     ensure!(response.status == 204 && response.written == Some([36, 72, 24]), "{response:?}");
     let json = [("Content-Type", "application/json")];
@@ -213,7 +213,7 @@ fn every_sample_type_reads_back_identically_from_every_node() -> Result<()> {
     for (path, pointer, min_items) in requests {
         let responses = nodes
             .iter()
-            .map(|node| Ok(sort_response(node.get_api_data(&path)?)))
+            .map(|node| Ok(sort_object_arrays_in_json_response(node.get_api_data(&path)?)))
             .collect::<Result<Vec<Value>>>()
             .context(path.clone())?;
         let found = responses[0].pointer(pointer).context("the list of items")?;

@@ -12,8 +12,8 @@ use serde_json::Value;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy};
 use tests::node::Node;
 use tests::oracle::Writer;
-use tests::power::{Disk, missing_prerequisite};
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::power::{Disk, missing_loop_mount_prerequisite};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::{has_test_prerequisites, three_nodes};
 
 const SHARDS: &str = "--cluster.shards=4";
@@ -21,7 +21,7 @@ const ADMIN: &str = "--web.enable-admin-api";
 const SNAPSHOT_PATH: &str = "/api/v1/admin/tsdb/snapshot";
 
 /// Requests a snapshot from `node` and returns its name.
-fn take_snapshot(node: &Node) -> Result<String> {
+fn request_cluster_snapshot(node: &Node) -> Result<String> {
     let (code, body) = node.client().fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[])?;
     let text = String::from_utf8_lossy(&body).into_owned();
     ensure!(code == 200, "{code} {text}");
@@ -30,7 +30,7 @@ fn take_snapshot(node: &Node) -> Result<String> {
 }
 
 /// Returns all samples of a writer's series up to `last` (Unix seconds), sorted by labels.
-fn query_writer_samples(node: &Node, writer: u64, last: f64) -> Result<Value> {
+fn query_samples_of_test_writer(node: &Node, writer: u64, last: f64) -> Result<Value> {
     let mut series = node.instant_query(&format!("oracle{{writer=\"{writer}\"}}[3h]"), Some(last))?;
     if let Some(list) = series.as_array_mut() {
         list.sort_by_key(|entry| entry["metric"].to_string());
@@ -38,13 +38,13 @@ fn query_writer_samples(node: &Node, writer: u64, last: f64) -> Result<Value> {
     Ok(series)
 }
 
-fn series_for_instance(n: u64) -> Series {
+fn build_test_series_for_instance(n: u64) -> Series {
     Series::from_labels(&[("__name__", "later"), ("job", "copy"), ("instance", &format!("i{n}"))])
 }
 
 /// Takes a snapshot of a cluster with replication factor `factor` under load, and starts it
 /// alongside the cluster.
-fn check_snapshot_restore(factor: usize) -> Result<()> {
+fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let factor_flag = format!("--cluster.replication-factor={factor}");
     let flags = [SHARDS, ADMIN, &*factor_flag];
@@ -77,7 +77,7 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
                 })
             })
             .collect();
-        let name = take_snapshot(&nodes[1]);
+        let name = request_cluster_snapshot(&nodes[1]);
         is_done.store(true, Ordering::Relaxed);
         let sent = sending.into_iter().map(|thread| thread.join().expect("a writer ends"));
         Ok::<_, anyhow::Error>((name?, sent.sum::<Result<usize>>()?))
@@ -109,8 +109,8 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
 
     let check_same_samples = |restored: &Node, original: &Node| -> Result<()> {
         for (writer, last) in &last_timestamps {
-            let found = query_writer_samples(restored, *writer, *last)?;
-            let expected = query_writer_samples(original, *writer, *last)?;
+            let found = query_samples_of_test_writer(restored, *writer, *last)?;
+            let expected = query_samples_of_test_writer(original, *writer, *last)?;
             let series = found.as_array().map_or(0, Vec::len);
             let is_complete = found.as_array().is_some_and(|is_complete| {
                 is_complete
@@ -126,15 +126,15 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     };
     check_same_samples(&restored, &nodes[0])?;
 
-    // Both clusters continue independently, even after a kill, and a new node can join the restored
-    // one.
+    // The original and the restored cluster run independently, even after a kill, and a new node
+    // can join the restored one.
     let eval_time = last_timestamps[0].1;
     let timestamp = (eval_time * 1000.0) as i64;
     let response = send_write_request(
         &mut restored.client(),
         Version::V2,
         None,
-        &encode_v2(&[series_for_instance(1).with_float(timestamp, 1.0)]),
+        &encode_remote_write_v2(&[build_test_series_for_instance(1).with_float(timestamp, 1.0)]),
     )?;
     ensure!(response.status == 204, "{response:?}");
     restored.kill()?;
@@ -186,12 +186,12 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
 
 #[test]
 fn snapshot_with_replication_factor_three_starts_as_a_separate_cluster() -> Result<()> {
-    check_snapshot_restore(3)
+    verify_snapshot_starts_as_separate_cluster(3)
 }
 
 #[test]
 fn snapshot_with_replication_factor_one_contains_the_shards_of_all_nodes() -> Result<()> {
-    check_snapshot_restore(1)
+    verify_snapshot_starts_as_separate_cluster(1)
 }
 
 /// Returns the names of the entries in the snapshots directory.
@@ -202,7 +202,7 @@ fn snapshot_names(data: &Path) -> Vec<String> {
 
 #[test]
 fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
-    if !has_test_prerequisites("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 
@@ -219,10 +219,10 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     ];
 
     let other_nodes_dir = dir.path();
-    let (first, address) = three_nodes::spawn_node(&disk.mount_point(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", None, &flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(three_nodes::spawn_node(other_nodes_dir, name, Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn_node_of_three_node_cluster(other_nodes_dir, name, Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -235,7 +235,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     for part in 0..20 {
         let series: Vec<Series> = (0..100)
             .map(|n| {
-                let mut series = series_for_instance(n);
+                let mut series = build_test_series_for_instance(n);
                 for step in 0..50 {
                     state =
                         state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -246,7 +246,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
             })
             .collect();
         ensure!(
-            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_v2(&series))?.status == 204
+            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204
         );
     }
 
@@ -285,7 +285,7 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn_node(&disk.mount_point(), "a", Some(&peer), &flags)?;
+    let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", Some(&peer), &flags)?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),

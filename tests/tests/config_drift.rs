@@ -9,7 +9,7 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{self, CLUSTER_TIMEOUT, run_cluster_command};
 use tests::node::Node;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v1, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::three_nodes;
 
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
@@ -25,7 +25,7 @@ fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str;
         }
 
         let flag = format!("--config.file={}", dir.join("prometheus.yml").display());
-        let (node, address) = three_nodes::spawn_node(root, name, join.as_deref(), &[&flag])?;
+        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(root, name, join.as_deref(), &[&flag])?;
         nodes.push(node);
         join.get_or_insert(address);
     }
@@ -34,7 +34,7 @@ fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str;
     Ok(nodes)
 }
 
-fn has_metric_line(node: &Node, line: &str) -> Result<bool> {
+fn node_metrics_contain_line(node: &Node, line: &str) -> Result<bool> {
     Ok(node.http_get("/metrics")?.1.lines().any(|found| found == line))
 }
 
@@ -62,7 +62,7 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a node has the lease", |node| {
         Ok((node.http_get("/api/v2/silences")?.0 == 200).then_some(()))
     })?;
-    let holds_lease = |node: &Node| has_metric_line(node, "isobar_alerting_here 1");
+    let holds_lease = |node: &Node| node_metrics_contain_line(node, "isobar_alerting_here 1");
     let other = nodes
         .iter()
         .position(|node| holds_lease(node).is_ok_and(|holds| !holds))
@@ -77,7 +77,7 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
         Ok(holds_lease(node)?.then_some(()))
     })?;
     nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the new lease holder notifies", |_| {
-        Ok(receivers.find_body("/r", |body| body["status"] == "firing"))
+        Ok(receivers.find_notification_body("/r", |body| body["status"] == "firing"))
     })?;
 
     for node in &mut nodes {
@@ -92,7 +92,7 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
     );
     ensure!(!status.contains("rule-files"), "the same file in another directory is drift: {status}");
     nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the drift metric counts both settings", |node| {
-        Ok(has_metric_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
+        Ok(node_metrics_contain_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
     })
 }
 
@@ -114,7 +114,7 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
     wait_for_ui_banner(&mut nodes[2], "default-tenant differs on node c")?;
 
     let body =
-        encode_v1(&[Series::from_labels(&[("__name__", "x")]).with_float(SystemClock::new().now_ms(), 1.0)]);
+        encode_remote_write_v1(&[Series::from_labels(&[("__name__", "x")]).with_float(SystemClock::new().now_ms(), 1.0)]);
     ensure!(send_write_request(&mut nodes[2].client(), Version::V1, None, &body)?.status == 503);
     ensure!(nodes[2].http_get("/api/v1/query?query=up")?.0 == 503);
     ensure!(
@@ -154,7 +154,7 @@ fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<
 
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
     ensure!(cluster::fetch_status(&store)?["notes"].to_string().contains("the role rule"));
-    ensure!(has_metric_line(&store, r#"isobar_cluster_role_unassigned{role="rule"} 1"#)?);
+    ensure!(node_metrics_contain_line(&store, r#"isobar_cluster_role_unassigned{role="rule"} 1"#)?);
 
     let _ruler = cluster::spawn_cluster_node(
         &root.path().join("b"),
@@ -187,8 +187,8 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
 
     ruler.kill()?;
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
-    // Wait beyond the time at which the alert would expire without the ruler: its validity of 8 s
-    // plus 5 s.
+    // Wait until the alert would have expired without the node that evaluates its rule: its
+    // validity of 8 s plus a margin of 5 s.
     let clock = SystemClock::new();
     store.poll_until_some(CLUSTER_TIMEOUT, "the alert would have expired", |_| {
         Ok((clock.monotonic_time() > Duration::from_secs(15)).then_some(()))
@@ -197,7 +197,7 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
 }
 
 #[test]
-fn rule_file_is_deduplicated_across_paths_and_distinct_from_a_stored_namespace() -> Result<()> {
+fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_namespace() -> Result<()> {
     let root = tempfile::tempdir()?;
     let files = [("r.yml", "groups: [{name: g, interval: 1s, rules: [{record: of_file, expr: vector(1)}]}]")];
     let configs =
@@ -219,7 +219,8 @@ fn rule_file_is_deduplicated_across_paths_and_distinct_from_a_stored_namespace()
     ensure!(samples.iter().all(|sample| phase(sample) == phase(&samples[0])), "evaluated twice: {samples:?}");
     ensure!(nodes.iter().all(|node| count_groups(node).is_ok_and(|count| count == 1)));
 
-    // A namespace of stored rules can have the same name as the relative path of a rule file.
+    // A rule namespace created through the API can have the same name as the relative path of a
+    // rule file.
     let dir = root.path().join("a-config");
     let wrapper = ["env".to_owned(), format!("--chdir={}", dir.display())].into();
     let launch = tests::node::LaunchOptions { wrapper, ..Default::default() };
@@ -287,8 +288,8 @@ fn all_nodes_exit_cleanly_when_they_get_sigterm_at_once() -> Result<()> {
         Ok(node.query_value("count(ALERTS)", None)?.filter(|n| *n == 40.0))
     })?;
 
-    // When the last node gets the signal, it has taken over the other nodes' groups and has no
-    // quorum.
+    // By the time the last node gets SIGTERM, it has taken over the other nodes' rule groups and
+    // has lost the quorum.
     nodes[..2].iter().try_for_each(|node| node.send_signal("TERM"))?;
     let mut exits = vec![nodes[0].wait_for_exit()?, nodes[1].wait_for_exit()?];
     nodes[2].send_signal("TERM")?;

@@ -12,7 +12,7 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::run_cluster_command;
 use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];
 
@@ -50,7 +50,7 @@ fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
 
 /// Creates the data directory of a killed node, with samples in the database and newer ones only in
 /// the WAL.
-fn create_data_dir(dir: &Path, writer: &mut Writer) -> Result<PathBuf> {
+fn create_data_dir_of_killed_node(dir: &Path, writer: &mut Writer) -> Result<PathBuf> {
     let data = dir.join("data");
     let node = Node::start(&data, NO_CONFIG)?;
     for _ in 0..60 {
@@ -116,7 +116,7 @@ fn parse_logged_address(line: &str) -> Result<String> {
 }
 
 /// Runs `isobar tsdb salvage` and returns its exit code and output.
-fn run_salvage(argument: impl AsRef<OsStr>) -> Result<(Option<i32>, String)> {
+fn run_tsdb_salvage_command(argument: impl AsRef<OsStr>) -> Result<(Option<i32>, String)> {
     let output = Command::new(binary_path()).args(["tsdb", "salvage"]).arg(argument).output()?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
@@ -127,7 +127,7 @@ fn a_flipped_bit_in_any_file_type_never_causes_wrong_results() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
     let data = dir.path().join("whole");
-    std::fs::rename(create_data_dir(dir.path(), &mut writer)?, &data)?;
+    std::fs::rename(create_data_dir_of_killed_node(dir.path(), &mut writer)?, &data)?;
 
     let middle = |bytes: &[u8]| len_without_trailing_zeros(bytes) / 2;
     let mut outcomes = Vec::new();
@@ -161,7 +161,7 @@ fn a_flipped_bit_in_any_file_type_never_causes_wrong_results() -> Result<()> {
 fn a_torn_last_record_is_truncated_without_an_error() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = create_data_dir(dir.path(), &mut writer)?;
+    let data = create_data_dir_of_killed_node(dir.path(), &mut writer)?;
 
     // Simulate an unfinished write: half a record that was never acknowledged.
     let path = largest_file(&data.join("log"), |name| name.ends_with(".log"))?;
@@ -180,7 +180,7 @@ fn a_torn_last_record_is_truncated_without_an_error() -> Result<()> {
 fn salvage_gives_up_corrupt_wal_entries_and_reports_them() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = create_data_dir(dir.path(), &mut writer)?;
+    let data = create_data_dir_of_killed_node(dir.path(), &mut writer)?;
     let path = largest_file(&data.join("log"), |name| name.ends_with(".log"))?;
 
     // Corrupt a record body near the end of the WAL, so that the entry is not in the database yet.
@@ -197,7 +197,7 @@ fn salvage_gives_up_corrupt_wal_entries_and_reports_them() -> Result<()> {
 
     let before = start_node_and_verify_samples(&data, &writer)?;
     assert!(matches!(&before, StartOutcome::ReadsFail(text) if text.contains("salvage")), "{before:?}");
-    let (code, output) = run_salvage(&data)?;
+    let (code, output) = run_tsdb_salvage_command(&data)?;
     ensure!(code == Some(0), "{output}");
     assert!(output.contains("shard") && output.contains("discarded"), "{output}");
     assert!(data.join("log/quarantine").read_dir()?.next().is_some(), "the corrupt file is kept");
@@ -217,19 +217,19 @@ fn salvage_gives_up_corrupt_wal_entries_and_reports_them() -> Result<()> {
 fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = create_data_dir(dir.path(), &mut writer)?;
-    let (code, output) = run_salvage(&data)?;
+    let data = create_data_dir_of_killed_node(dir.path(), &mut writer)?;
+    let (code, output) = run_tsdb_salvage_command(&data)?;
     ensure!(code == Some(0) && output == "no corruption found\n", "{code:?} {output}");
     ensure!(!data.join("log/quarantine").try_exists()?);
     ensure!(start_node_and_verify_samples(&data, &writer)? == StartOutcome::Intact);
 
     let missing = dir.path().join("missing");
-    let (code, output) = run_salvage(&missing)?;
+    let (code, output) = run_tsdb_salvage_command(&missing)?;
     ensure!(code == Some(1) && output.contains("is not a data directory"), "{code:?} {output}");
     ensure!(!missing.try_exists()?, "a directory was created");
-    let (code, output) = run_salvage("--help")?;
+    let (code, output) = run_tsdb_salvage_command("--help")?;
     ensure!(code == Some(0) && output.starts_with("Usage: isobar tsdb salvage DIR"), "{code:?} {output}");
-    ensure!(run_salvage("--force")?.0 == Some(2));
+    ensure!(run_tsdb_salvage_command("--force")?.0 == Some(2));
     Ok(())
 }
 
@@ -247,7 +247,7 @@ fn incompressible_write_request(name: &str, now: i64) -> Vec<u8> {
         }
         batch.push(series);
     }
-    encode_v2(&batch)
+    encode_remote_write_v2(&batch)
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<
     ensure!(status_output.contains(":failed") && !status_output.contains(":catching up"), "{status_output}");
     node.kill()?;
 
-    let (code, output) = run_salvage(&data)?;
+    let (code, output) = run_tsdb_salvage_command(&data)?;
     ensure!(code == Some(0) && output.contains("discarded"), "{output}");
     let node = Node::start(&data, NO_CONFIG)?;
     for round in 1..rounds {
@@ -329,15 +329,15 @@ fn salvage_skips_unreadable_parts_of_the_database() -> Result<()> {
     ensure!(count_samples(&node).is_err(), "the query needs the corrupt block");
     node.kill()?;
 
-    let (code, output) = run_salvage(&data)?;
+    let (code, output) = run_tsdb_salvage_command(&data)?;
     ensure!(code == Some(0) && output.contains("unreadable and discarded: pages"), "{code:?} {output}");
     ensure!(output.contains("the old database is kept in"), "{output}");
 
     let node = Node::start(&data, NO_CONFIG)?;
     let remaining = count_samples(&node)?.unwrap_or_default();
     ensure!(remaining > 25_000.0 && remaining < 50_000.0, "{remaining} of 50,000 samples are left");
-    ensure!(run_salvage(&data)?.0 == Some(1), "the directory is in use");
+    ensure!(run_tsdb_salvage_command(&data)?.0 == Some(1), "the directory is in use");
     ensure!(node.stop()?.0.success());
-    ensure!(run_salvage(&data)?.1 == "no corruption found\n");
+    ensure!(run_tsdb_salvage_command(&data)?.1 == "no corruption found\n");
     Ok(())
 }

@@ -108,7 +108,7 @@ fn sigterm_under_load_finishes_accepted_writes_and_keeps_them() -> Result<()> {
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 
@@ -146,7 +146,7 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
 
 #[test]
 fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 

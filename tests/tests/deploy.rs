@@ -29,7 +29,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay between two queries.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
-fn run_command(command: &mut Command) -> Result<String> {
+fn run_command_and_capture_stdout(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     let stdout = text(&output.stdout);
@@ -38,16 +38,16 @@ fn run_command(command: &mut Command) -> Result<String> {
     Ok(stdout)
 }
 
-fn chart_path(file: &str) -> PathBuf {
+fn helm_chart_file_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm").join(file)
 }
 
 /// Returns the command that checks and renders the chart, or `None` if Helm or the Python packages
 /// are unavailable.
-fn chart_check_command(args: &[&str]) -> Result<Option<Command>> {
-    let requirements = chart_path("check/requirements.txt");
-    let found = run_command(&mut Command::new(script_path("helm.sh"))).and_then(|helm| {
-        let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"))?;
+fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
+    let requirements = helm_chart_file_path("check/requirements.txt");
+    let found = run_command_and_capture_stdout(&mut Command::new(script_path("helm.sh"))).and_then(|helm| {
+        let python = run_command_and_capture_stdout(Command::new(script_path("python.sh")).arg(requirements).arg("helm"))?;
         Ok((helm, python))
     });
 
@@ -57,26 +57,26 @@ fn chart_check_command(args: &[&str]) -> Result<Option<Command>> {
 
     let (helm, python) = found?;
     let mut command = Command::new(python);
-    command.arg(chart_path("check/check.py")).arg(helm).args(args);
+    command.arg(helm_chart_file_path("check/check.py")).arg(helm).args(args);
     Ok(Some(command))
 }
 
 #[test]
 fn the_chart_is_valid_for_kubernetes() -> Result<()> {
-    let Some(mut check) = chart_check_command(&["check", &binary_path().display().to_string()])? else {
+    let Some(mut check) = build_helm_chart_check_command(&["check", &binary_path().display().to_string()])? else {
         return Ok(());
     };
-    let output = run_command(&mut check)?;
+    let output = run_command_and_capture_stdout(&mut check)?;
     ensure!(output.contains("upgrades keep secret and certificates"), "{output}");
     Ok(())
 }
 
 #[test]
 fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
-    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
-    let output = run_command(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
+    let output = run_command_and_capture_stdout(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
     ensure!(output.ends_with("purged without"), "{output}");
     Ok(())
 }
@@ -95,8 +95,8 @@ impl Pods {
     /// Builds the image in `dir`, starts the `rendered` pods and waits until they are ready. The
     /// network supports up to `max_pods` pods.
     fn install_chart(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
-        let archive = run_command(Command::new(script_path("image.sh")).arg(binary_path()).arg(dir))?;
-        run_command(
+        let archive = run_command_and_capture_stdout(Command::new(script_path("image.sh")).arg(binary_path()).arg(dir))?;
+        run_command_and_capture_stdout(
             Command::new(script_path("image-run.sh")).args(["unpack", &archive]).arg(dir.join("image")),
         )?;
 
@@ -195,7 +195,7 @@ impl Pods {
     fn change_pod_ip(&mut self, index: usize) -> Result<()> {
         let namespace = self.network.launch_options(index).wrapper.last().context("a namespace")?.clone();
         let change = |action: &str, ip: String| {
-            run_command(Command::new("ip").args([
+            run_command_and_capture_stdout(Command::new("ip").args([
                 "-n",
                 &namespace,
                 "addr",
@@ -245,7 +245,7 @@ struct Service {
 }
 
 impl Service {
-    fn next_address(&self) -> String {
+    fn next_ready_pod_address(&self) -> String {
         let ready = self.ready_addresses.lock();
         ready[self.next.fetch_add(1, Ordering::Relaxed) % ready.len()].clone()
     }
@@ -259,7 +259,7 @@ impl Service {
     fn write_until_stopped(&self, writer: &mut Writer) -> Vec<String> {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
-            let address = self.next_address();
+            let address = self.next_ready_pod_address();
             match writer.retry_or_send_next_write(&address) {
                 Ok(reply) if reply.status < 300 => {}
                 Ok(reply) => failed.push(format!("{address}: {} {}", reply.status, reply.body)),
@@ -275,7 +275,7 @@ impl Service {
     fn read_until_stopped(&self, reader: &mut Reader, writer_spec: WriterSpec) -> Vec<String> {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
-            let address = self.next_address();
+            let address = self.next_ready_pod_address();
             if let Err(error) = reader.read_count_and_sum(writer_spec, 0, &address) {
                 failed.push(format!("{address}: {error:#}"));
             }
@@ -287,22 +287,22 @@ impl Service {
 
 /// Renders the chart's pods with these `helm template` flags. Returns `None` if Helm is
 /// unavailable.
-fn render_pods(flags: &[&str]) -> Result<Option<Vec<Value>>> {
+fn render_helm_chart_pod_specs(flags: &[&str]) -> Result<Option<Vec<Value>>> {
     let Some(mut render) =
-        chart_check_command(&[&["pods", &binary_path().display().to_string()], flags].concat())?
+        build_helm_chart_check_command(&[&["pods", &binary_path().display().to_string()], flags].concat())?
     else {
         return Ok(None);
     };
-    Ok(Some(serde_json::from_str(&run_command(&mut render)?)?))
+    Ok(Some(serde_json::from_str(&run_command_and_capture_stdout(&mut render)?)?))
 }
 
 #[test]
 fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Result<()> {
-    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
     let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
-    let (Some(three), Some(five)) = (render_pods(&[])?, render_pods(&scale_out_flags)?) else {
+    let (Some(three), Some(five)) = (render_helm_chart_pod_specs(&[])?, render_helm_chart_pod_specs(&scale_out_flags)?) else {
         return Ok(());
     };
     ensure!((three.len(), five.len()) == (3, 5), "{} and {} pods", three.len(), five.len());
@@ -402,7 +402,7 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
 
 #[test]
 fn scraping_queries_and_alerting_work_in_separate_pods() -> Result<()> {
-    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
 
@@ -426,7 +426,7 @@ files:
 ",
     )?;
 
-    let Some(pod_specs) = render_pods(&[&format!("--values={}", values.display())])? else { return Ok(()) };
+    let Some(pod_specs) = render_helm_chart_pod_specs(&[&format!("--values={}", values.display())])? else { return Ok(()) };
     let frontend = pod_specs.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
     let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
     nodes[frontend].poll_until_some(

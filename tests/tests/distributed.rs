@@ -6,16 +6,16 @@
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
-use engine::distribute::{Pushdown, TABLE, plan_query};
+use engine::distribute::{Pushdown, TABLE, plan_distributed_query};
 use engine::{EvalContext, Features};
 use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
 use model::{Labels, StepGrid, TenantId};
 use promql::{ParseOptions, parse};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::simulated_cluster::{SimulatedCluster, check_same_outcome, check_same_values, evaluate_locally};
+use tests::simulated_cluster::{SimulatedCluster, check_query_results_and_annotations_match, check_query_values_match_or_both_fail, evaluate_query_without_distribution};
 
-fn eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
+fn build_promql_eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
     EvalContext {
         end_ms,
         is_instant,
@@ -24,9 +24,9 @@ fn eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContex
     }
 }
 
-/// Returns the metrics `x` and `y`, as counters and as buckets, and `target_info` for four
-/// instances.
-fn two_metrics_with_target_info() -> MemorySource {
+/// Returns test series for four instances: `target_info`, and the metrics `x` and `y`, each as a
+/// plain series and as classic histogram buckets.
+fn source_with_two_metrics_and_target_info() -> MemorySource {
     let mut source = MemorySource::new();
     for (metric_index, name) in ["x", "y", "target_info"].into_iter().enumerate() {
         for instance in 0..4 {
@@ -48,7 +48,7 @@ fn two_metrics_with_target_info() -> MemorySource {
 
 #[test]
 fn every_pushdown_rule_pushes_the_listed_subexpressions_and_matches_local_evaluation() {
-    let source = two_metrics_with_target_info();
+    let source = source_with_two_metrics_and_target_info();
     for row in TABLE {
         let expr = parse(row.example, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{}: {e}", row.example));
         for instant in [false, true] {
@@ -57,8 +57,8 @@ fn every_pushdown_rule_pushes_the_listed_subexpressions_and_matches_local_evalua
             } else {
                 StepGrid::for_range_query(60_000, 840_000, 30_000)
             };
-            let ctx = eval_context(grid.last_step_time(), instant, Features::default());
-            let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+            let ctx = build_promql_eval_context(grid.last_step_time(), instant, Features::default());
+            let plan = plan_distributed_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
             let pushed: Vec<&str> = plan
                 .pushed_down_subexpressions()
                 .iter()
@@ -67,12 +67,12 @@ fn every_pushdown_rule_pushes_the_listed_subexpressions_and_matches_local_evalua
                 .collect();
             assert_eq!(pushed, row.pushed, "{:?}", row.promql_construct_names());
 
-            let expected = evaluate_locally(&expr, grid, &source, &ctx);
+            let expected = evaluate_query_without_distribution(&expr, grid, &source, &ctx);
             assert!(expected.is_ok(), "{}: {expected:?}", row.example);
             for (shards, nodes) in [(1, 1), (2, 2), (3, 3), (8, 3)] {
                 let distributed =
                     SimulatedCluster::from_source(&source, shards, nodes).evaluate(&expr, grid, &ctx);
-                check_same_outcome(&expected, &distributed, row.example)
+                check_query_results_and_annotations_match(&expected, &distributed, row.example)
                     .unwrap_or_else(|e| panic!("{} on {shards} shards: {e}", row.example));
             }
         }
@@ -142,9 +142,9 @@ fn random_distributed_queries_match_local_evaluation() {
                 type_and_unit_labels: random.chance_one_in(3),
                 use_start_timestamps: random.chance_one_in(3),
             };
-            let ctx = eval_context(if instant { start } else { TIME_RANGE_MS.1 + 60_000 }, instant, features);
+            let ctx = build_promql_eval_context(if instant { start } else { TIME_RANGE_MS.1 + 60_000 }, instant, features);
 
-            let expected = evaluate_locally(&expr, grid, &source, &ctx);
+            let expected = evaluate_query_without_distribution(&expr, grid, &source, &ctx);
             match &expected {
                 Err(_) => failed_queries += 1,
                 Ok(result) => {
@@ -153,7 +153,7 @@ fn random_distributed_queries_match_local_evaluation() {
                         engine::Value::Matrix(series_list) => series_list.is_empty(),
                         _ => false,
                     });
-                    let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+                    let plan = plan_distributed_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
                     let is_pushed =
                         |p: &engine::distribute::Part| p.kind() != engine::distribute::PartKind::Series;
                     pushed += usize::from(plan.pushed_down_subexpressions().iter().any(is_pushed));
@@ -166,21 +166,21 @@ fn random_distributed_queries_match_local_evaluation() {
                     parse(&printed, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{printed}: {e}"));
                 assert_eq!(reparsed.to_string(), expr.to_string(), "{text}");
                 if let Err(difference) =
-                    check_same_values(&expected, &evaluate_locally(&reparsed, grid, &source, &ctx))
+                    check_query_values_match_or_both_fail(&expected, &evaluate_query_without_distribution(&reparsed, grid, &source, &ctx))
                 {
                     mismatches.push(format!("seed {seed}: {text}\nprinted: {printed}\n{difference}"));
                 }
             }
 
             let mut check = |layout: &str, outcome| {
-                if let Err(difference) = check_same_outcome(&expected, &outcome, &text) {
+                if let Err(difference) = check_query_results_and_annotations_match(&expected, &outcome, &text) {
                     mismatches
                         .push(format!("seed {seed}, {layout}, {features:?}, {grid:?}: {text}\n{difference}"));
                 }
             };
             check(
                 "in another order",
-                evaluate_locally(&expr, grid, &reordered.first_node_series_source(), &ctx),
+                evaluate_query_without_distribution(&expr, grid, &reordered.first_node_series_source(), &ctx),
             );
             for cluster in &clusters {
                 check(&cluster.format_shard_and_node_counts(), cluster.evaluate(&expr, grid, &ctx));
@@ -216,7 +216,7 @@ fn aggregation_pushdown_transfers_far_fewer_bytes_than_raw_series() {
 
     let cluster = SimulatedCluster::from_source(&source, 8, 3);
     let grid = StepGrid::for_range_query(300_000, 3_600_000, 15_000);
-    let ctx = eval_context(3_600_000, false, Features::default());
+    let ctx = build_promql_eval_context(3_600_000, false, Features::default());
     let expr = parse("sum by (job) (rate(c_total[5m]))", &ParseOptions::ALL).unwrap();
 
     let (fragments, partials) =
@@ -232,7 +232,7 @@ fn aggregation_pushdown_transfers_far_fewer_bytes_than_raw_series() {
 
 #[test]
 fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
-    let source = two_metrics_with_target_info();
+    let source = source_with_two_metrics_and_target_info();
     let cluster = SimulatedCluster::from_source(&source, 8, 3);
     let grid = StepGrid::for_range_query(60_000, 840_000, 30_000);
     for (text, is_sent) in [
@@ -252,20 +252,20 @@ fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
     ] {
         let expr = parse(text, &ParseOptions::ALL).unwrap();
         for delayed_name_removal in [false, true] {
-            let ctx = eval_context(
+            let ctx = build_promql_eval_context(
                 grid.last_step_time(),
                 false,
                 Features { delayed_name_removal, ..Features::default() },
             );
             let has_input =
-                plan_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_join_operand_plans().len()
+                plan_distributed_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_join_operand_plans().len()
                     > 0;
             let sent = has_input
                 && cluster.evaluate_with_pushdown(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");
             assert_eq!(
-                check_same_outcome(
-                    &evaluate_locally(&expr, grid, &source, &ctx),
+                check_query_results_and_annotations_match(
+                    &evaluate_query_without_distribution(&expr, grid, &source, &ctx),
                     &cluster.evaluate(&expr, grid, &ctx),
                     text
                 ),
@@ -278,16 +278,16 @@ fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
 
 #[test]
 fn a_parallel_query_fits_the_memory_budget_of_a_single_threaded_one() {
-    let source = two_metrics_with_target_info();
+    let source = source_with_two_metrics_and_target_info();
     let expr = parse("stddev by (le) (rate(x[5m]))", &ParseOptions::ALL).unwrap();
     let grid = StepGrid::for_range_query(60_000, 840_000, 100);
-    let ctx = eval_context(grid.last_step_time(), false, Features::default());
-    let expected = evaluate_locally(&expr, grid, &source, &ctx);
+    let ctx = build_promql_eval_context(grid.last_step_time(), false, Features::default());
+    let expected = evaluate_query_without_distribution(&expr, grid, &source, &ctx);
     let tight = EvalContext { budget: QueryBudget::new(ctx.budget.peak_bytes()), ..ctx };
     assert_eq!(
-        check_same_outcome(
+        check_query_results_and_annotations_match(
             &expected,
-            &evaluate_locally(
+            &evaluate_query_without_distribution(
                 &expr,
                 grid,
                 &SimulatedCluster::from_source(&source, 8, 1).first_node_series_source(),

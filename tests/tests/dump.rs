@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::{Histogram, Labels, stale_nan};
 use tests::node::{Node, binary_path};
 use tests::peer::prometheus3_binary;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Midnight on 2025-01-01, in Unix ms.
@@ -25,7 +25,7 @@ fn start_node(dir: &Path, flags: &[&str]) -> Result<Node> {
 }
 
 fn remote_write_series_to_node(node: &Node, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response = send_write_request(&mut node.client(), Version::V2, tenant, &encode_v2(series))?;
+    let response = send_write_request(&mut node.client(), Version::V2, tenant, &encode_remote_write_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }

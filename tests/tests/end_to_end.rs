@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tests::has_test_prerequisites;
 use tests::node::{Node, binary_path};
-use tests::peer::{ChildGuard, debian_prometheus, script_path};
+use tests::peer::{ChildGuard, debian_prometheus_server_path, script_path};
 
 /// Starts the example services on free ports. Returns the process, and the job and address of each
 /// service.
@@ -30,7 +30,7 @@ fn start_example_services() -> Result<(ChildGuard, Vec<(String, String)>)> {
     Ok((ChildGuard(child), targets))
 }
 
-fn scrape_config(targets: &[(String, String)]) -> String {
+fn build_scrape_config_yaml(targets: &[(String, String)]) -> String {
     let mut text = "global:\n  scrape_interval: 1s\nscrape_configs:\n".to_owned();
     for (job, address) in targets {
         text.push_str(&format!(
@@ -45,7 +45,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     let dir = tempfile::tempdir()?;
     let (_services, targets) = start_example_services()?;
     let config = dir.path().join("prometheus.yml");
-    std::fs::write(&config, scrape_config(&targets))?;
+    std::fs::write(&config, build_scrape_config_yaml(&targets))?;
     let flags = [format!("--config.file={}", config.display()), "--web.enable-lifecycle".to_owned()];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let data = dir.path().join("data");
@@ -98,7 +98,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     assert!(body.contains("job_nam") && body.contains('2'), "names the key and the line: {body}");
     assert_eq!(node.query_value(up, None)?, Some(3.0));
 
-    std::fs::write(&config, scrape_config(&targets[..2]))?;
+    std::fs::write(&config, build_scrape_config_yaml(&targets[..2]))?;
     node.send_signal("HUP")?;
     node.poll_until_some(timeout, "the third target is stale", |n| {
         Ok(n.query_value("count(up)", None)?.filter(|v| *v == 2.0))
@@ -116,7 +116,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
 #[test]
 fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart() -> Result<()> {
-    let prometheus = debian_prometheus();
+    let prometheus = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -129,7 +129,7 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let node_address = node.address.clone();
 
     let config = dir.path().join("peer.yml");
-    let text = scrape_config(&targets)
+    let text = build_scrape_config_yaml(&targets)
         .replace("scrape_interval: 1s", "scrape_interval: 1s\n  external_labels: {via: prometheus}");
     std::fs::write(
         &config,

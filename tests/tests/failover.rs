@@ -19,9 +19,9 @@ use serde_json::Value;
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::has_test_prerequisites;
 use tests::oracle::Writer;
-use tests::peer::{ChildGuard, debian_prometheus};
+use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::proxy::LinkCondition;
-use tests::scenario::{all_shards, find_instance_in_shard};
+use tests::scenario::{all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
 
 /// Returns the environment variable `name` as a number.
 #[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
@@ -88,7 +88,7 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
     let (leaders, victim) = wait_for_stable_leaders(cluster)?;
     let others: Vec<usize> =
         cluster.running_node_indexes().into_iter().filter(|node| *node != victim).collect();
-    let led_shards: Vec<ShardId> = all_shards()
+    let led_shards: Vec<ShardId> = all_test_cluster_shard_ids()
         .into_iter()
         .zip(&leaders)
         .filter(|(_, leader)| **leader == victim)
@@ -110,7 +110,7 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
             .iter()
             .enumerate()
             .map(|(number, shard)| {
-                let instance = find_instance_in_shard(*shard);
+                let instance = find_instance_label_routed_to_shard(*shard);
                 let address = &cluster.addresses[others[number % others.len()]];
                 let clock = &clock;
                 let failed_at_ms = &failed_at_ms;
@@ -245,7 +245,7 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
 }
 
 /// Returns the value of an instant query at `address`, or 0 if the result is empty.
-fn query_value(address: &str, expression: &str) -> Result<f64> {
+fn fetch_instant_query_value(address: &str, expression: &str) -> Result<f64> {
     let path = format!("/api/v1/query?query={}", percent_encode(expression));
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
     match response["data"]["result"].as_array().context("a vector")?.first() {
@@ -255,7 +255,7 @@ fn query_value(address: &str, expression: &str) -> Result<f64> {
 }
 
 /// Returns the (timestamp, value) pairs of the first series of a range selector at `address`.
-fn query_samples(address: &str, selector: &str) -> Result<Vec<(String, String)>> {
+fn fetch_samples_of_first_series(address: &str, selector: &str) -> Result<Vec<(String, String)>> {
     let path = format!("/api/v1/query?query={}", percent_encode(selector));
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
     let series =
@@ -266,7 +266,7 @@ fn query_samples(address: &str, selector: &str) -> Result<Vec<(String, String)>>
 
 #[test]
 fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
-    let found = debian_prometheus();
+    let found = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -301,7 +301,7 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         let clock = SystemClock::new();
         loop {
             // Retry errors too, because Prometheus does not respond immediately after its start.
-            match query_value(&prometheus_address, sent_metric) {
+            match fetch_instant_query_value(&prometheus_address, sent_metric) {
                 Ok(sent) if sent >= min_samples => return Ok(sent),
                 other => ensure!(
                     clock.monotonic_time() < CLUSTER_TIMEOUT,
@@ -329,18 +329,18 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     wait_for_sent_samples(samples_sent + 1_000.0)?;
     for counter in ["samples_failed_total", "samples_dropped_total"] {
-        let count = query_value(&prometheus_address, &format!("sum(prometheus_remote_storage_{counter})"))?;
+        let count = fetch_instant_query_value(&prometheus_address, &format!("sum(prometheus_remote_storage_{counter})"))?;
         ensure!(count == 0.0, "{counter}: {count}");
     }
 
     // For one series, the cluster must have every sample that Prometheus has, with no other sample
     // before or between them.
     let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
-    let prometheus_samples = query_samples(&prometheus_address, range)?;
+    let prometheus_samples = fetch_samples_of_first_series(&prometheus_address, range)?;
     ensure!(prometheus_samples.len() > 5, "Prometheus holds {} samples", prometheus_samples.len());
     let clock = SystemClock::new();
     let isobar_samples = loop {
-        let isobar_samples = query_samples(&cluster.addresses[1], range)?;
+        let isobar_samples = fetch_samples_of_first_series(&cluster.addresses[1], range)?;
         if isobar_samples.len() >= prometheus_samples.len() {
             break isobar_samples;
         }
@@ -364,7 +364,7 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 }
 
 /// Returns for each node the metric lines with the Raft terms of the shards that it leads.
-fn leader_terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
+fn raft_terms_of_led_shards_per_node(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     let node_terms = |index: usize| -> Result<Vec<String>> {
         let (_, text) = cluster.running_node(index)?.http_get("/metrics")?;
         let terms = text.lines().filter(|line| line.starts_with("isobar_replication_term{"));
@@ -373,13 +373,13 @@ fn leader_terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     (0..cluster.len()).map(node_terms).collect()
 }
 
-/// Waits until each node leads exactly one shard, and returns [`leader_terms`]. Until then the
+/// Waits until each node leads exactly one shard, and returns [`raft_terms_of_led_shards_per_node`]. Until then the
 /// cluster transfers leaderships on purpose.
 fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
-    ensure!(cluster.len() == all_shards().len(), "one shard for each node");
+    ensure!(cluster.len() == all_test_cluster_shard_ids().len(), "one shard for each node");
     let clock = SystemClock::new();
     loop {
-        let terms = leader_terms(cluster)?;
+        let terms = raft_terms_of_led_shards_per_node(cluster)?;
         if terms.iter().all(|led| led.len() == 1) {
             return Ok(terms);
         }
@@ -397,8 +397,8 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
     let mut cluster = Cluster::start(Options { flags, ..Options::new(14) })?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let mut writers = Vec::new();
-    for (id, shard) in (1..).zip(all_shards()) {
-        let writer = Writer::with_instances(id, 14, vec![find_instance_in_shard(shard)?], Arc::clone(&clock));
+    for (id, shard) in (1..).zip(all_test_cluster_shard_ids()) {
+        let writer = Writer::with_instances(id, 14, vec![find_instance_label_routed_to_shard(shard)?], Arc::clone(&clock));
         writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
 
@@ -428,9 +428,9 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
     }
     ensure!(cluster.proxy.total_traffic_counters().delayed_bytes > delayed, "nothing was delayed");
     ensure!(
-        before == leader_terms(&cluster)?,
+        before == raft_terms_of_led_shards_per_node(&cluster)?,
         "leaders changed: {before:?}, then {:?}",
-        leader_terms(&cluster)?
+        raft_terms_of_led_shards_per_node(&cluster)?
     );
     Ok(())
 }
@@ -458,13 +458,13 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let instances: Vec<String> =
-        all_shards().into_iter().map(find_instance_in_shard).collect::<Result<_>>()?;
+        all_test_cluster_shard_ids().into_iter().map(find_instance_label_routed_to_shard).collect::<Result<_>>()?;
     let mut id = 0;
     let mut acked = 0;
     let mut slowest = Duration::ZERO;
 
-    // A `Writer` can send only a limited number of write requests, so each call uses a new one.
-    // Requests go to the nodes in round-robin order, and none may be rejected.
+    // Create a new test client (`Writer`) for each call, because one can send only a limited number
+    // of write requests. Requests go to the nodes in round-robin order, and none may be rejected.
     let mut write = |rounds: usize, until: Duration| -> Result<()> {
         id += 1;
         let mut writer = Writer::with_instances(id, 14, instances.clone(), Arc::clone(&clock))
@@ -495,10 +495,10 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     }
 
     let (idle_after, total_after) = read_cpu_ticks()?;
-    let after = leader_terms(&cluster)?;
+    let after = raft_terms_of_led_shards_per_node(&cluster)?;
     let busy = 1.0 - (idle_after - idle_before) as f64 / (total_after - total_before) as f64;
     ensure!(busy > 0.98, "the cores were busy for {busy:.3} of the time only");
-    ensure!(before.iter().flatten().count() >= all_shards().len(), "every shard has a leader: {before:?}");
+    ensure!(before.iter().flatten().count() >= all_test_cluster_shard_ids().len(), "every shard has a leader: {before:?}");
     ensure!(before == after, "leaders changed: {before:?}, then {after:?}");
 
     println!(

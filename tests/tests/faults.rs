@@ -18,10 +18,10 @@ use tests::scenario;
 
 /// Runs one scenario and prints its report. `ISOBAR_FAULTS_SEED=N` selects a different seed.
 #[allow(clippy::print_stdout, reason = "the report is the purpose of a run")]
-fn run_scenario_and_print_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
+fn run_fault_scenario_and_print_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
     options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
-    let report = scenario::run_scenario(name, options, faults)?;
+    let report = scenario::run_fault_scenario(name, options, faults)?;
     println!("{name} (seed {seed}): {report}");
     Ok(())
 }
@@ -29,29 +29,29 @@ fn run_scenario_and_print_report(name: &str, mut options: Options, faults: &[Fau
 #[test]
 fn f1_killed_leader_follower_two_or_all_nodes_keep_i1_to_i6_i12_i13_i14() -> Result<()> {
     let faults = [Fault::KillLeader, Fault::KillFollower, Fault::KillTwo, Fault::KillAll];
-    run_scenario_and_print_report("f1-kills", Options::new(11), &faults)
+    run_fault_scenario_and_print_report("f1-kills", Options::new(11), &faults)
 }
 
 #[test]
 fn f3_f17_f18_frozen_starved_and_terminated_leaders_keep_i1_to_i6_i11_i12() -> Result<()> {
     let faults = [Fault::FreezeLeader, Fault::StarvedLeader, Fault::Terminate];
-    run_scenario_and_print_report("f3-f17-f18-freeze-starve-terminate", Options::new(31), &faults)
+    run_fault_scenario_and_print_report("f3-f17-f18-freeze-starve-terminate", Options::new(31), &faults)
 }
 
 #[test]
 fn f4_leaders_in_full_one_way_and_flapping_partitions_keep_i1_to_i6_i12_i13() -> Result<()> {
     let faults = [Fault::IsolateLeader, Fault::InboundPartition, Fault::OutboundPartition, Fault::Flapping];
-    run_scenario_and_print_report("f4-partitions", Options::new(41), &faults)
+    run_fault_scenario_and_print_report("f4-partitions", Options::new(41), &faults)
 }
 
 #[test]
 fn f4_one_broken_network_link_keeps_i1_to_i6_i12() -> Result<()> {
-    run_scenario_and_print_report("f4-link", Options::new(42), &[Fault::BrokenLink])
+    run_fault_scenario_and_print_report("f4-link", Options::new(42), &[Fault::BrokenLink])
 }
 
 #[test]
 fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "f16-giants",
         Options::new(161),
         &[Fault::OversizedScrape, Fault::OversizedWrites, Fault::MassDelete],
@@ -63,11 +63,12 @@ fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()
     let disks = cluster_options_if_requirements_met(121, &[Requirement::Disks]);
     let mut faults = vec![Fault::StaleDirectory];
     if disks.is_some() {
-        // Cut the power soon after the node with the stale data directory has recovered: the copied
-        // data may be only in memory, and must be durable before anything depends on it.
+        // Cut the power soon after the node with the stale data directory has recovered, to check
+        // that the data it copied from its peers is durable, and not only in memory, before
+        // anything depends on it.
         faults.push(Fault::PowerCutAll);
     }
-    run_scenario_and_print_report("f12-older-folder", disks.unwrap_or_else(|| Options::new(121)), &faults)
+    run_fault_scenario_and_print_report("f12-older-folder", disks.unwrap_or_else(|| Options::new(121)), &faults)
 }
 
 #[test]
@@ -75,13 +76,13 @@ fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(102, &[Requirement::Clocks]) else {
         return Ok(());
     };
-    run_scenario_and_print_report("f10-start", options, &[Fault::ClockAheadAtStart])
+    run_fault_scenario_and_print_report("f10-start", options, &[Fault::ClockAheadAtStart])
 }
 
 #[test]
 fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
     let faults = [Fault::SlowNetwork, Fault::NarrowLinks, Fault::Resets, Fault::TruncatedBodies];
-    run_scenario_and_print_report("f5-network", Options::new(51), &faults)
+    run_fault_scenario_and_print_report("f5-network", Options::new(51), &faults)
 }
 
 /// Returns cluster options that provide `requirements`, or `None` if this machine cannot meet them
@@ -104,7 +105,7 @@ fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
         faults.push(Fault::PowerCutSlowDisks);
     }
     faults.extend([Fault::FullDiskLeader, Fault::FullDiskQuorum, Fault::FullDiskAll]);
-    run_scenario_and_print_report("f2-f6-disks", options, &faults)
+    run_fault_scenario_and_print_report("f2-f6-disks", options, &faults)
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
     if with_disks.is_some() {
         faults.push(Fault::ReadOnlyDisk);
     }
-    run_scenario_and_print_report("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
+    run_fault_scenario_and_print_report("f7-f9-failing", with_disks.unwrap_or(plain), &faults)
 }
 
 #[test]
@@ -131,14 +132,14 @@ fn f10_wrong_clocks_keep_i1_to_i6_i18() -> Result<()> {
     };
     let faults =
         [Fault::ClockAhead, Fault::ClockBehind, Fault::ClockFrozen, Fault::ClockSteps, Fault::ClockFast];
-    run_scenario_and_print_report("f10-clocks", options, &faults)
+    run_fault_scenario_and_print_report("f10-clocks", options, &faults)
 }
 
 #[test]
 fn f15_client_overload_keeps_i1_to_i6_i11_i25() -> Result<()> {
     let faults =
         [Fault::WriteStorm, Fault::QueryStorm, Fault::SlowClients, Fault::IdleClients, Fault::Reconnects];
-    run_scenario_and_print_report("f15-overload", Options::new(151), &faults)
+    run_fault_scenario_and_print_report("f15-overload", Options::new(151), &faults)
 }
 
 #[test]
@@ -146,7 +147,7 @@ fn f17_memory_and_cpu_shortage_keep_i1_to_i6_i11_i25() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(171, &[Requirement::Limits]) else {
         return Ok(());
     };
-    run_scenario_and_print_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
+    run_fault_scenario_and_print_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn f4_f5_packet_loss_keeps_i1_to_i6_i11_i13() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(45, &[Requirement::Namespaces]) else {
         return Ok(());
     };
-    run_scenario_and_print_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
+    run_fault_scenario_and_print_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
 }
 
 #[test]
@@ -164,7 +165,7 @@ fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() 
     };
     let faults =
         [Fault::KillRulerAtEvaluation, Fault::KillRulerAtStore, Fault::KillRulerAtNote, Fault::FreezeRuler];
-    run_scenario_and_print_report("f13-rules", options, &faults)
+    run_fault_scenario_and_print_report("f13-rules", options, &faults)
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(132, &[Requirement::Alerts]) else {
         return Ok(());
     };
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "f13-notifier",
         options,
         &[Fault::KillNotifierBefore, Fault::KillNotifierAfter, Fault::FreezeNotifier],
@@ -191,7 +192,7 @@ fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
         Fault::CuttingReceiver,
         Fault::BrokenTlsReceiver,
     ];
-    run_scenario_and_print_report("f13-receivers", options, &faults)
+    run_fault_scenario_and_print_report("f13-receivers", options, &faults)
 }
 
 #[test]
@@ -200,7 +201,7 @@ fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Res
     else {
         return Ok(());
     };
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "f4-f10-alerts",
         options,
         &[Fault::IsolateLeader, Fault::WrongClockNotifier],
@@ -210,7 +211,7 @@ fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Res
 #[test]
 fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
     let flags = vec!["--rules.alert.resend-delay=1s".to_owned()];
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "f13-quorum",
         Options { alerts: true, flags, ..Options::new(135) },
         &[Fault::QuorumLossWithAlerts],
@@ -219,7 +220,7 @@ fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
 
 #[test]
 fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "f18-rollout",
         Options { alerts: true, ..Options::new(182) },
         &[Fault::RollingConfiguration],
@@ -236,7 +237,7 @@ fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13
         faults.push(Fault::FullDiskLeader);
     }
     faults.extend([Fault::MassDelete, Fault::WriteStorm]);
-    run_scenario_and_print_report(
+    run_fault_scenario_and_print_report(
         "timed",
         Options { timed: true, ..disks.unwrap_or_else(|| Options::new(201)) },
         &faults,
@@ -259,7 +260,7 @@ fn several_faults_at_once_keep_i1_to_i6() -> Result<()> {
     options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
     let faults = [Fault::KillLeader, Fault::IsolateLeader, Fault::FreezeLeader];
-    let report = scenario::run_with_background_faults("overlapping", options, &background, &faults)?;
+    let report = scenario::run_scenario_with_background_faults("overlapping", options, &background, &faults)?;
     println!("overlapping (seed {seed}): {report}");
     Ok(())
 }

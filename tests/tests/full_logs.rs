@@ -9,8 +9,8 @@ use benches::http::HttpResponse;
 use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders};
 use tests::node::Node;
-use tests::power::{Disk, missing_prerequisite};
-use tests::remote_write::{Series, encode_v2};
+use tests::power::{Disk, missing_loop_mount_prerequisite};
+use tests::remote_write::{Series, encode_remote_write_v2};
 use tests::{has_test_prerequisites, three_nodes};
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
@@ -21,7 +21,7 @@ const LABEL_BYTES: usize = 4_000;
 const MAX_REJECTION_TIME: Duration = Duration::from_secs(2);
 
 /// Returns a compressed write request whose series are unique to `number`.
-fn new_series_request(number: u64, timestamp: i64) -> Result<Vec<u8>> {
+fn build_write_request_with_new_series(number: u64, timestamp: i64) -> Result<Vec<u8>> {
     let mut state = number + 1;
     let series: Vec<Series> = (0..SERIES)
         .map(|n| {
@@ -36,22 +36,22 @@ fn new_series_request(number: u64, timestamp: i64) -> Result<Vec<u8>> {
             Series::from_labels(&labels).with_float(timestamp, n as f64)
         })
         .collect();
-    snap::raw::Encoder::new().compress_vec(&encode_v2(&series)).context("compressing")
+    snap::raw::Encoder::new().compress_vec(&encode_remote_write_v2(&series)).context("compressing")
 }
 
 #[test]
 fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Result<()> {
-    if !has_test_prerequisites("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three_nodes::spawn_node(&disks[0].mount_point(), names[0], None, &flags)?;
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(&disks[0].mount_point(), names[0], None, &flags)?;
     let mut nodes = vec![first];
     for i in [1, 2] {
-        nodes.push(three_nodes::spawn_node(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn_node_of_three_node_cluster(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -65,7 +65,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     let mut number = 0;
     let mut write = |node: &Node| -> Result<(HttpResponse, Duration)> {
         number += 1;
-        let body = new_series_request(number, timestamp)?;
+        let body = build_write_request_with_new_series(number, timestamp)?;
         let headers = [
             ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
             ("Content-Encoding", "snappy"),

@@ -16,28 +16,28 @@ use serde_json::{Value, json};
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary};
-use tests::remote_write::{Series, Version, encode_v1, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request};
 use tests::sink::start_mock_server;
 
 const INTERVAL_MS: i64 = 5000;
 /// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn get_json(node: &Node, tenant: &str, path: &str) -> Result<Value> {
+fn fetch_json_as_tenant(node: &Node, tenant: &str, path: &str) -> Result<Value> {
     let (status, body) =
         node.client().fetch_status_and_body("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
     ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice(&body)?)
 }
 
-fn instant_query(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
-    let response = get_json(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
+fn run_instant_query_as_tenant(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
+    let response = fetch_json_as_tenant(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
     response["data"]["result"].as_array().cloned().context("a result")
 }
 
 /// Adds `shift` to the sample timestamps of an encoded remote write 1.0 message. `depth` is the
 /// nesting level of `message`: 0 for the request, 1 for a series, 2 for a sample.
-fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
+fn shift_remote_write_sample_timestamps(message: &mut [u8], depth: usize, shift: i64) {
     let mut offset = 0;
     while offset < message.len() {
         let field = message[offset] >> 3;
@@ -48,7 +48,7 @@ fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
             continue;
         }
 
-        let (number, length) = model::varint::read(&message[offset..]).expect("a varint");
+        let (number, length) = model::varint::read_varint(&message[offset..]).expect("a varint");
         if (depth, field) == (2, 2) {
             let shifted = number.wrapping_add_signed(shift);
             for (index, byte) in message[offset..offset + length].iter_mut().enumerate() {
@@ -59,7 +59,7 @@ fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
         offset += length;
         if wire_type == 2 {
             if matches!((depth, field), (0, 1) | (1, 2)) {
-                shift_timestamps(&mut message[offset..offset + number as usize], depth + 1, shift);
+                shift_remote_write_sample_timestamps(&mut message[offset..offset + number as usize], depth + 1, shift);
             }
             offset += number as usize;
         }
@@ -94,7 +94,7 @@ impl Replica {
                 return (503, "cut off".into());
             }
             let mut body = snap::raw::Decoder::new().decompress_vec(compressed).expect("snappy");
-            shift_timestamps(&mut body, 0, skew_ms);
+            shift_remote_write_sample_timestamps(&mut body, 0, skew_ms);
             let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
             let mut client = Client::new(node).with_read_timeout(Duration::from_secs(30));
             let response = send_write_request(&mut client, Version::V1, Some(fault.tenant_name()), &body);
@@ -173,7 +173,7 @@ fn wait_for_ha_pair_status(
     loop {
         let node = cluster.running_node(cluster.running_node_indexes()[0])?;
         let status = |fault: Fault| {
-            Ok(get_json(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
+            Ok(fetch_json_as_tenant(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
         };
         let pairs = Fault::ALL.map(status).into_iter().collect::<Result<Vec<_>>>()?;
         if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| condition(*fault, pair)) {
@@ -223,7 +223,8 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
         pair["replicas"][1].is_object()
     })?;
 
-    // The first round fails the active replica of each pair, and the second round the other one.
+    // The first round injects a fault into the active Prometheus replica of each HA pair, and the
+    // second round into the other replica, which has taken over.
     for round in 0..2 {
         let before = wait_until_both_replicas_write(&cluster)?;
         let active = |fault: Fault| usize::from(before[fault as usize]["activeReplica"] == "b");
@@ -257,7 +258,7 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
     wait_until_both_replicas_write(&cluster)?;
 
     for fault in Fault::ALL {
-        let series = instant_query(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
+        let series = run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
         assert_eq!(series.len(), 1, "{fault:?}: {series:?}");
         assert_eq!(
             series[0]["metric"].as_object().context("labels")?.len(),
@@ -282,7 +283,7 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
             "{fault:?}: duplicates: {intervals:?}"
         );
         let resets =
-            instant_query(cluster.running_node(0)?, fault.tenant_name(), "resets(orders_total[1h])")?;
+            run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "resets(orders_total[1h])")?;
         assert_eq!(resets[0]["value"][1], "0", "{fault:?}: {samples:?}");
     }
     assert_eq!(cluster.logged_panics(), [""; 0]);
@@ -308,7 +309,7 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
                 Series::from_labels(&plain).with_float(now + offset, 1.0),
                 Series::from_labels(&labels).with_float(now + offset, 1.0),
             ];
-            let body = if version == Version::V1 { encode_v1(&series) } else { encode_v2(&series) };
+            let body = if version == Version::V1 { encode_remote_write_v1(&series) } else { encode_remote_write_v2(&series) };
             let response = send_write_request(&mut node.client(), version, Some("team"), &body)?;
             assert_eq!(response.status, 204, "{}", response.text);
             assert_eq!(response.written, (version == Version::V2).then_some([2, 0, 0]));
@@ -317,14 +318,14 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
     };
 
     let counts = |node: &Node, selector: &str| -> Result<Vec<Value>> {
-        let result = instant_query(node, "team", &format!("count_over_time({selector}[1h])"))?;
+        let result = run_instant_query_as_tenant(node, "team", &format!("count_over_time({selector}[1h])"))?;
         Ok(result.iter().map(|series| series["value"][1].clone()).collect())
     };
 
     write(&node, "before", Version::V1)?;
     assert_eq!(counts(&node, "before")?, ["2", "2"]);
     node.wait_for_log("isobar.ha.enabled is off")?;
-    let status = get_json(&node, "team", "/api/v1/status/ha")?;
+    let status = fetch_json_as_tenant(&node, "team", "/api/v1/status/ha")?;
     assert_eq!(
         (&status["data"]["enabled"], &status["data"]["pairs"][0]["deduplicated"]),
         (&json!(false), &json!(false))
@@ -346,13 +347,13 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
     assert_eq!(counts(&node, "after")?, ["2"]);
     assert_eq!(counts(&node, "plain{of='after'}")?, ["4"]);
 
-    let status = get_json(&node, "team", "/api/v1/status/ha")?;
+    let status = fetch_json_as_tenant(&node, "team", "/api/v1/status/ha")?;
     let pairs = status["data"]["pairs"].as_array().context("pairs")?;
     assert_eq!(
         (pairs.len(), &pairs[0]["labels"], &pairs[0]["activeReplica"]),
         (1, &json!({"cluster": "eu"}), &json!("a"))
     );
-    assert_eq!(get_json(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
+    assert_eq!(fetch_json_as_tenant(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
     assert!(node.http_get("/metrics")?.1.contains("\nisobar_ha_deduplicated_samples_total 4\n"));
     Ok(())
 }

@@ -10,7 +10,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
-use tests::remote_write::{Series, Version, encode_v1, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 
 const INTERVAL_MS: i64 = 15_000;
 const TARGETS: usize = 20;
@@ -20,7 +20,7 @@ const FAILURE_ROUND: i64 = 7;
 /// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-fn start_node(directory: &Path, config: &serde_json::Value) -> Result<Node> {
+fn start_node_with_config(directory: &Path, config: &serde_json::Value) -> Result<Node> {
     std::fs::create_dir(directory)?;
     let file = directory.join("prometheus.yml");
     std::fs::write(&file, config.to_string())?;
@@ -31,10 +31,10 @@ fn start_node(directory: &Path, config: &serde_json::Value) -> Result<Node> {
 }
 
 fn start_deduplicating_node(directory: &Path) -> Result<Node> {
-    start_node(&directory.join("store"), &json!({"isobar": {"ha": {"enabled": true}}}))
+    start_node_with_config(&directory.join("store"), &json!({"isobar": {"ha": {"enabled": true}}}))
 }
 
-fn relay_config(store: &Node) -> serde_json::Value {
+fn remote_write_relay_config(store: &Node) -> serde_json::Value {
     let queue = json!({"batch_send_deadline": "200ms", "max_shards": 1, "max_samples_per_send": 70});
     json!({"remote_write": [{"url": format!("http://{}/api/v1/write", store.address), "queue_config": queue}]})
 }
@@ -44,7 +44,7 @@ fn relay_config(store: &Node) -> serde_json::Value {
 fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()> {
     let mut client = Client::new(relay);
     let mut write = |series: &[Series]| -> Result<()> {
-        let response = send_write_request(&mut client, Version::V1, None, &encode_v1(series))?;
+        let response = send_write_request(&mut client, Version::V1, None, &encode_remote_write_v1(series))?;
         ensure!(response.status == 204, "{}", response.text);
         Ok(())
     };
@@ -113,14 +113,14 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     let mut store = start_deduplicating_node(directory.path())?;
     let relay_dir = directory.path().join("relay");
     let (_process, relay) = start_prometheus(&binary, &relay_dir, "--web.enable-lifecycle")?;
-    std::fs::write(relay_dir.join("prometheus.yml"), relay_config(&store).to_string())?;
+    std::fs::write(relay_dir.join("prometheus.yml"), remote_write_relay_config(&store).to_string())?;
     ensure!(Client::new(&relay).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
 
     // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
     store.poll_until_some(TIMEOUT, "Prometheus forwards samples", |store| {
         let probe =
             Series::from_labels(&[("__name__", "probe")]).with_float(SystemClock::new().now_ms(), 1.0);
-        send_write_request(&mut Client::new(&relay), Version::V1, None, &encode_v1(&[probe]))?;
+        send_write_request(&mut Client::new(&relay), Version::V1, None, &encode_remote_write_v1(&[probe]))?;
         store.query_value("probe", None)
     })?;
     check_deduplication_behind_relay(&relay, &mut store)
@@ -130,6 +130,6 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
 fn ha_pair_is_deduplicated_behind_an_isobar_relay() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut store = start_deduplicating_node(directory.path())?;
-    let relay = start_node(&directory.path().join("relay"), &relay_config(&store))?;
+    let relay = start_node_with_config(&directory.path().join("relay"), &remote_write_relay_config(&store))?;
     check_deduplication_behind_relay(&relay.address, &mut store)
 }

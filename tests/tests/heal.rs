@@ -13,7 +13,7 @@ use tests::three_nodes;
 const FLAGS: &[&str] = &["--cluster.shards=2", "--web.enable-admin-api", "--storage.scrub-interval=10s"];
 
 /// Returns the files in `dir` whose names end with `suffix`, largest first.
-fn files_by_size(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
+fn list_files_largest_first(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -25,7 +25,7 @@ fn files_by_size(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
-fn flip_bit(path: &Path, offset: usize) -> Result<()> {
+fn flip_bit_in_file(path: &Path, offset: usize) -> Result<()> {
     let mut bytes = std::fs::read(path)?;
     bytes[offset] ^= 0x10;
     Ok(std::fs::write(path, bytes)?)
@@ -56,10 +56,10 @@ impl Corruption {
     }
 
     fn corrupt_data_dir(self, data: &Path) -> Result<()> {
-        let table = || files_by_size(&data.join("db"), ".sst")?.into_iter().next().context("a table");
+        let table = || list_files_largest_first(&data.join("db"), ".sst")?.into_iter().next().context("a table");
         match self {
             Self::WalEntry => {
-                let mut segments = files_by_size(&data.join("log"), ".log")?;
+                let mut segments = list_files_largest_first(&data.join("log"), ".log")?;
                 segments.sort_unstable();
                 for path in segments.iter().rev() {
                     let bytes = std::fs::read(path)?;
@@ -68,7 +68,7 @@ impl Corruption {
                             && u16::from_le_bytes([bytes[offset + 8], bytes[offset + 9]]) > 100
                     };
                     if let Some(offset) = (0..bytes.len().saturating_sub(200)).rev().find(is_long_record) {
-                        return flip_bit(path, offset + 90);
+                        return flip_bit_in_file(path, offset + 90);
                     }
                 }
                 anyhow::bail!("no entry is long enough")
@@ -77,7 +77,7 @@ impl Corruption {
             Self::Table => {
                 let path = table()?;
                 let middle = std::fs::metadata(&path)?.len() as usize / 3;
-                flip_bit(&path, middle)
+                flip_bit_in_file(&path, middle)
             }
             Self::MissingTable => Ok(std::fs::remove_file(table()?)?),
             Self::MissingCurrent => Ok(std::fs::remove_file(data.join("db/CURRENT"))?),
@@ -85,7 +85,7 @@ impl Corruption {
     }
 }
 
-fn write_until_acknowledged(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
+fn write_samples_until_acknowledged(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
     let clock = SystemClock::new();
     let target = writer.acked_write_count() + count;
     while writer.acked_write_count() < target || writer.unknown_outcome_write_count() > 0 {
@@ -115,7 +115,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
     let mut writer = Writer::new(1, 60);
 
     for corruption in Corruption::ALL {
-        write_until_acknowledged(&mut writer, &nodes[0], 30)?;
+        write_samples_until_acknowledged(&mut writer, &nodes[0], 30)?;
         let victim = nodes.remove(1);
         if corruption.affects_database() {
             ensure!(victim.stop()?.0.success());
@@ -123,10 +123,10 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
             victim.kill()?;
         }
         corruption.corrupt_data_dir(&dir.path().join("b")).with_context(|| format!("{corruption:?}"))?;
-        write_until_acknowledged(&mut writer, &nodes[0], 5)?;
+        write_samples_until_acknowledged(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
-        let (mut victim, _) = three_nodes::spawn_node(dir.path(), "b", Some(&join), FLAGS)?;
+        let (mut victim, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&join), FLAGS)?;
         if matches!(corruption, Corruption::Table) {
             // The first read detects the corruption. The process then restarts and listens on
             // another port.
@@ -151,7 +151,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
 
     // The rebuilt replicas count toward the quorum, so another node may fail.
     nodes.remove(0).kill()?;
-    write_until_acknowledged(&mut writer, &nodes[0], 5)?;
+    write_samples_until_acknowledged(&mut writer, &nodes[0], 5)?;
     writer.check_stored_samples(&nodes[0])?;
     Ok(())
 }

@@ -20,8 +20,8 @@ use tests::power::{self, Disk};
 use tests::three_nodes;
 
 #[test]
-fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
+fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() -> Result<()> {
+    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 
@@ -33,7 +33,7 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
     history.delete_ten_minutes_of_samples(&node, 3)?;
     let before = history.run_range_queries(&node)?;
     node.stop()?;
-    ensure!(day_file_names(&data).is_empty() && !has_data_format_3(&data)?);
+    ensure!(day_file_names(&data).is_empty() && !data_dir_has_format_version_3(&data)?);
 
     for cut in 0..4 {
         let mut node = Node::spawn(&data, &[NO_CONFIG, TWO_SHARDS])?;
@@ -41,7 +41,7 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
         disk.cut_power(node.pid())?;
         drop(node);
         disk.remount()?;
-        ensure!(has_data_format_3(&data)? && !day_file_names(&data).is_empty(), "after cut {cut}");
+        ensure!(data_dir_has_format_version_3(&data)? && !day_file_names(&data).is_empty(), "after cut {cut}");
     }
 
     let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
@@ -53,7 +53,7 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
     let snapshot: serde_json::Value =
         serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
     let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
-    ensure!(has_data_format_3(&snapshot_dir)? && day_file_names(&snapshot_dir) == day_file_names(&data));
+    ensure!(data_dir_has_format_version_3(&snapshot_dir)? && day_file_names(&snapshot_dir) == day_file_names(&data));
     history.verify_query_results_unchanged(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
 }
 
@@ -70,13 +70,13 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         ensure!(cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2"));
         for data in &data {
             ensure!(
-                day_file_names(data).is_empty() && !has_data_format_3(data)?,
+                day_file_names(data).is_empty() && !data_dir_has_format_version_3(data)?,
                 "before {name} was upgraded"
             );
         }
         nodes.remove(2).stop()?;
         let (mut node, peer_address) =
-            three_nodes::spawn_node(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
         node.wait_until_ready()?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
@@ -90,14 +90,14 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     let files = day_file_names(&data[0]);
     ensure!(data.iter().all(|data| day_file_names(data) == files));
 
-    three_nodes::spawn_node(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
+    three_nodes::spawn_node_of_three_node_cluster(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
         .0
         .wait_for_log("the cluster uses data format 3")?;
 
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node = three_nodes::spawn_node(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
+    let mut node = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
     node.wait_until_ready()?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
@@ -119,7 +119,7 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     let flags = [&file, ADMIN, TWO_SHARDS, "--storage.tsdb.retention.time=1d", "--web.enable-lifecycle"];
     let mut node = history.start_node_with_day_files(&data, &flags)?;
 
-    let rejected = write_series(
+    let rejected = remote_write_series_to_node(
         &node,
         &[tests::remote_write::Series::from_labels(&[("__name__", "other")]).with_float(history.start, 1.0)],
     );
@@ -147,7 +147,7 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
-        Ok((metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
     };
     node.poll_until_some(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
 }

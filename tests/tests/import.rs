@@ -78,8 +78,8 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
         std::fs::read_to_string(dir.path().join("progress")).ok()?.split_whitespace().last()?.parse().ok()
     };
 
-    // The importer's link is throttled, and blocked as soon as another time window is imported, so
-    // each fault happens before the import ends.
+    // Throttle the importer's connection, and block it as soon as one more time window is imported,
+    // so that each injected fault happens before the import ends.
     let import_next_window = |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
         cluster.proxy.set_link_faults(
             LinkEnd::Client,
@@ -159,7 +159,7 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
     // Remote read does not return start timestamps, so they are compared with those stored through
     // remote write.
     let node = start_node(&dir.join("written"), "", &[])?;
-    history::send_history(&node.address, start, "starts", history::STARTS_STEPS)?;
+    history::remote_write_historical_samples(&node.address, start, "starts", history::STARTS_STEPS)?;
     run_import(
         dir,
         &node.address,
@@ -200,7 +200,7 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
 
 /// Starts a server without streamed remote read that responds with `bodies` in rotation. Returns
 /// its URL.
-fn start_unstreamed_read_server(bodies: Vec<Vec<u8>>) -> Result<String> {
+fn start_non_streaming_remote_read_server(bodies: Vec<Vec<u8>>) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}/read", listener.local_addr()?);
     std::thread::spawn(move || -> Result<()> {
@@ -224,15 +224,15 @@ fn start_unstreamed_read_server(bodies: Vec<Vec<u8>>) -> Result<String> {
 }
 
 #[test]
-fn imports_an_unstreamed_remote_read_with_external_labels_in_small_requests() -> Result<()> {
+fn non_streaming_remote_read_import_handles_external_labels_and_small_request_limit() -> Result<()> {
     let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
-    history::send_history(&prometheus.address, start, "plain", 0..120)?;
+    history::remote_write_historical_samples(&prometheus.address, start, "plain", 0..120)?;
     let url =
-        start_unstreamed_read_server(vec![support::fetch_remote_read_response(&prometheus.address, None)?])?;
+        start_non_streaming_remote_read_server(vec![support::fetch_remote_read_response(&prometheus.address, None)?])?;
     let expected = read_all_samples(&prometheus.address, None)?.into_iter();
     let expected = expected
         .map(|(labels, samples)| (labels.without_label("replica").with_label("cluster", "eu"), samples))
@@ -299,7 +299,7 @@ fn remote_read_import_with_a_corrupt_response_writes_nothing() -> Result<()> {
         None,
         &[Series::from_labels(&[("__name__", "up")]).with_float(start, 1.0)],
     )?;
-    let url = start_unstreamed_read_server(vec![
+    let url = start_non_streaming_remote_read_server(vec![
         support::fetch_remote_read_response(&source.address, None)?,
         b"corrupt".to_vec(),
     ])?;

@@ -27,7 +27,7 @@ fn now_ms() -> i64 {
 
 /// Returns the samples that the target exposes at `ms`. Some of its own labels have names that are
 /// typical of external labels.
-fn exposed_samples(ms: i64) -> [(&'static str, &'static str, i64); 4] {
+fn mock_target_samples_at(ms: i64) -> [(&'static str, &'static str, i64); 4] {
     [
         ("orders_total", "", ms / 100),
         ("db_lag_seconds", r#"replica="1","#, 1),
@@ -72,7 +72,7 @@ fn reload_config(address: &str, file: &Path, config: &str) -> Result<()> {
     Ok(())
 }
 
-fn wait_for_response(address: &str, path: &str, predicate: impl Fn(&Value) -> bool) -> Result<()> {
+fn poll_until_json_response_matches(address: &str, path: &str, predicate: impl Fn(&Value) -> bool) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let response =
@@ -89,7 +89,7 @@ fn wait_for_response(address: &str, path: &str, predicate: impl Fn(&Value) -> bo
 /// `None`.
 fn wait_for_query_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
     let time = ms.map(|ms| format!("&time={}", format_rfc3339(ms))).unwrap_or_default();
-    wait_for_response(address, &format!("/api/v1/query?query={}{time}", percent_encode(condition)), |data| {
+    poll_until_json_response_matches(address, &format!("/api/v1/query?query={}{time}", percent_encode(condition)), |data| {
         data["result"][0].is_object()
     })
 }
@@ -110,7 +110,7 @@ fn start_prometheus(
     let now = now_ms();
     for series in 0..4 {
         for ms in (now - HISTORY_MS..now).step_by(5000) {
-            let (name, labels, value) = exposed_samples(ms)[series];
+            let (name, labels, value) = mock_target_samples_at(ms)[series];
             history += &format!(
                 "{name}{{{labels}job=\"shop\",instance=\"{target}\"}} {value} {}\n",
                 ms as f64 / 1e3
@@ -154,7 +154,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     let target = start_mock_server(|_, _| {
         (
             200,
-            exposed_samples(now_ms())
+            mock_target_samples_at(now_ms())
                 .map(|(name, labels, value)| format!("{name}{{{labels}}} {value}\n"))
                 .concat(),
         )
@@ -217,7 +217,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         })
     };
     reload_pair(&job)?;
-    wait_for_response(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
+    poll_until_json_response_matches(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
     let all_series_present = r#"count({job="shop", __name__=~"orders_total|db_.*"}) == 4 and sum(db_lag_seconds) == 901 and count(db_size_bytes{cluster="main"})"#;
     wait_for_query_result(isobar, all_series_present, None)?;
 
@@ -244,7 +244,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     // Step 5 of the migration guide: move rules and alerts to Isobar.
     let [rules, silences, built_in] = guide.code_blocks_of_step(5)?;
     reload_config(isobar, &config, &format!("{ha}{rules}"))?;
-    wait_for_response(&old_alertmanager, "/api/v2/alerts", |alerts| {
+    poll_until_json_response_matches(&old_alertmanager, "/api/v2/alerts", |alerts| {
         alerts[0]["labels"]["alertname"] == "Lag"
     })?;
 
@@ -256,7 +256,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         format!("amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n");
     let (succeeded, output) = guide.run_shell_commands(&(silence + &silences))?;
     assert!(succeeded, "{output}");
-    wait_for_response(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
+    poll_until_json_response_matches(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
 
     // Step 6 of the migration guide: move the scrape targets to Isobar.
     let [labels, remote_read] = guide.code_blocks_of_step(6)?;

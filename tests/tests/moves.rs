@@ -21,7 +21,7 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
 fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
     let (mut nodes, join) = three_nodes::start_cluster(dir, FLAGS)?;
-    let (mut fourth, _) = three_nodes::spawn_node(dir, "d", Some(&join), FLAGS)?;
+    let (mut fourth, _) = three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), FLAGS)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
@@ -64,7 +64,7 @@ fn write_until_acknowledged(writer: &mut Writer, address: &str, count: usize) ->
 
 /// Runs `work` while `writer` writes to `address`. Returns the result of `work` and the longest
 /// write pause.
-fn run_under_load<T>(
+fn run_during_continuous_writes<T>(
     writer: &mut Writer,
     address: &str,
     work: impl FnOnce() -> Result<T>,
@@ -80,7 +80,7 @@ fn run_under_load<T>(
 }
 
 /// Returns the number of replicas on the node `name`.
-fn replica_count(status: &Value, name: &str) -> Option<u64> {
+fn count_replicas_on_node(status: &Value, name: &str) -> Option<u64> {
     status["members"].as_array()?.iter().find(|member| member["name"] == name)?["replicas"].as_u64()
 }
 
@@ -90,12 +90,12 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     let nodes = start_four_nodes(dir.path())?;
     let mut writer = Writer::new(1, 60);
 
-    let (drain_output, pause) = run_under_load(&mut writer, &nodes[0].address, || {
+    let (drain_output, pause) = run_during_continuous_writes(&mut writer, &nodes[0].address, || {
         let planned = run_cluster_command(&nodes[1], &["rebalance", "--dry-run"])?;
         ensure!(planned.contains("replicas would move"), "{planned}");
         run_cluster_command(&nodes[1], &["rebalance"])?;
         let balanced = fetch_status(&nodes[1])?;
-        ensure!(replica_count(&balanced, "d").is_some_and(|count| count >= 2), "{balanced}");
+        ensure!(count_replicas_on_node(&balanced, "d").is_some_and(|count| count >= 2), "{balanced}");
         // A drain can be requested again, as after an interruption.
         run_cluster_command(&nodes[2], &["drain", "b"])?;
         run_cluster_command(&nodes[3], &["drain", "b"])
@@ -137,12 +137,12 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
 
     let dead = nodes.remove(1);
     let address = nodes[0].address.clone();
-    let (repair_time, pause) = run_under_load(&mut writer, &address, || {
+    let (repair_time, pause) = run_during_continuous_writes(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
         nodes[1].poll_until_some(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
             let status = fetch_status(node)?;
-            let is_repaired = status["underReplicatedShards"] == 0 && replica_count(&status, "b") == Some(0);
+            let is_repaired = status["underReplicatedShards"] == 0 && count_replicas_on_node(&status, "b") == Some(0);
             Ok(is_repaired.then_some(()))
         })?;
         Ok(clock.monotonic_time())
@@ -162,12 +162,12 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         .iter()
         .find(|member| member["answers"] == true);
     let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
-    let (mut rejoined, _) = three_nodes::spawn_node(dir.path(), "b", Some(peer), FLAGS)?;
+    let (mut rejoined, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(peer), FLAGS)?;
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
     rejoined.poll_until_some(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
-        Ok(replica_count(&fetch_status(node)?, "b").filter(|count| *count > 0).map(drop))
+        Ok(count_replicas_on_node(&fetch_status(node)?, "b").filter(|count| *count > 0).map(drop))
     })?;
     writer.check_stored_samples(&rejoined)?;
     Ok(())

@@ -30,7 +30,7 @@ fn samples_by_labels(value: &Value) -> BTreeMap<LabelMap, Vec<(i64, f64)>> {
     series.iter().map(to_entry).collect()
 }
 
-fn first_difference(
+fn describe_first_query_result_difference(
     expected: &BTreeMap<LabelMap, Vec<(i64, f64)>>,
     actual: &BTreeMap<LabelMap, Vec<(i64, f64)>>,
 ) -> Option<String> {
@@ -83,7 +83,7 @@ fn the_engine_agrees_with_the_naive_evaluator() {
             );
             let expected =
                 naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at_step(step)));
-            let actual = engine::evaluate(&expr, grid, &source, &ctx);
+            let actual = engine::evaluate_promql_query(&expr, grid, &source, &ctx);
 
             let difference = match (&expected, &actual) {
                 (Err(_), Err(_)) => {
@@ -92,7 +92,7 @@ fn the_engine_agrees_with_the_naive_evaluator() {
                 }
                 (Ok(expected), Ok(actual)) => {
                     empty += u64::from(expected.is_empty());
-                    first_difference(expected, &samples_by_labels(&actual.value))
+                    describe_first_query_result_difference(expected, &samples_by_labels(&actual.value))
                 }
                 (e, a) => Some(format!("naive {:?}, engine {:?}", e.as_ref().err(), a.as_ref().err())),
             };

@@ -122,7 +122,8 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
     })?;
 
-    // Removing the `prometheus_operator` section removes everything derived from the objects.
+    // Removing the `prometheus_operator` section from the configuration removes everything derived
+    // from Prometheus Operator objects.
     api.put_object(&monitors, monitor("1s"));
     node.poll_until_some(TIMEOUT, "the job is back", |node| {
         Ok((scrape_pool_names(node)?.len() == 2).then_some(()))
@@ -135,7 +136,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
 }
 
 #[test]
-fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()> {
+fn kubelet_targets_come_from_kubernetes_nodes_instead_of_stale_service_endpoints() -> Result<()> {
     let api = MockKubernetes::start()?;
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.3"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 9}}});
     api.put_object("v1/nodes", json!({"metadata": {"name": "n1"}, "status": status}));

@@ -13,7 +13,7 @@ use tests::{has_test_prerequisites, three_nodes};
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
-fn python_with_sdk() -> Result<PathBuf, String> {
+fn find_python_with_opentelemetry_sdk() -> Result<PathBuf, String> {
     let output = Command::new(script_path("otel.sh")).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
@@ -23,9 +23,9 @@ fn python_with_sdk() -> Result<PathBuf, String> {
 }
 
 #[test]
-fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
+fn opentelemetry_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let python = python_with_sdk();
+    let python = find_python_with_opentelemetry_sdk();
     if !has_test_prerequisites("peers", python.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -71,7 +71,7 @@ fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Res
 }
 
 /// Sends an OTLP delta of 5 for a counter and a histogram, and retries as an SDK does.
-fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
+fn send_otlp_delta_metrics(node: &mut Node, timestamp: i64) -> Result<()> {
     let start = (timestamp - 1000) * 1_000_000;
     let time = timestamp * 1_000_000;
     let sum = json!({"startTimeUnixNano": start, "timeUnixNano": time, "asInt": 5});
@@ -97,7 +97,7 @@ fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
 }
 
 #[test]
-fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
+fn otlp_deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut endpoint = Node::start(&dir.path().join("endpoint"), &["--config.file=/dev/null"])?;
     let config = dir.path().join("prometheus.yml");
@@ -112,8 +112,8 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
     // Skip the OTLP delta of step 4 here; it is sent after the failover. Every request is also sent
     // to a second node, as a duplicate.
     for step in (0..10).filter(|step| *step != 4) {
-        send_delta(&mut nodes[step % 3], timestamp_of(step))?;
-        send_delta(&mut nodes[(step + 1) % 3], timestamp_of(step))?;
+        send_otlp_delta_metrics(&mut nodes[step % 3], timestamp_of(step))?;
+        send_otlp_delta_metrics(&mut nodes[(step + 1) % 3], timestamp_of(step))?;
     }
 
     let leader =
@@ -121,7 +121,7 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
     let is_leader = |node: &Node| fetch_status(node).is_ok_and(|status| status["node"] == leader);
     nodes.remove(nodes.iter().position(is_leader).context("the leader's node")?).kill()?;
     for step in [9, 10, 4, 11, 4, 0] {
-        send_delta(&mut nodes[step % 2], timestamp_of(step))?;
+        send_otlp_delta_metrics(&mut nodes[step % 2], timestamp_of(step))?;
     }
 
     for node in nodes.iter_mut().chain([&mut endpoint]) {
@@ -136,7 +136,7 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
 }
 
 #[test]
-fn equal_deltas_from_twenty_workers_all_add_to_a_counter_that_starts_at_zero() -> Result<()> {
+fn equal_otlp_deltas_from_twenty_workers_all_add_to_a_counter_that_starts_at_zero() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
     let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
@@ -185,7 +185,7 @@ fn equal_deltas_from_twenty_workers_all_add_to_a_counter_that_starts_at_zero() -
 }
 
 #[test]
-fn equal_deltas_within_a_request_are_counted_but_a_retried_request_is_not() -> Result<()> {
+fn equal_otlp_deltas_within_a_request_are_counted_but_a_retried_request_is_not() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
     let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;

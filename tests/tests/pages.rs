@@ -25,7 +25,7 @@ use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
 /// A string with markup that would change the page title if it were executed, and with control
@@ -35,13 +35,13 @@ const HOSTILE: &str = "<img src=x onerror=\"document.title='owned'\">\u{202e}tur
 const HOSTILE_ESCAPED: &str = "\\u202eturned\\u0007";
 
 /// Returns a JavaScript expression for the first element that matches `selector`.
-fn first_element(selector: &str) -> String {
+fn js_for_first_matching_element(selector: &str) -> String {
     format!("document.querySelector({})", json!(selector))
 }
 
 /// Returns a JavaScript expression for the first element that matches `selector` and whose text
 /// begins with `text`.
-fn element_with_text(selector: &str, text: &str) -> String {
+fn js_for_element_with_text(selector: &str, text: &str) -> String {
     format!(
         "[...document.querySelectorAll({})].find((e) => e.textContent.startsWith({}))",
         json!(selector),
@@ -66,7 +66,7 @@ fn open_and_check_page(browser: &mut Browser, node: &Node, path: &str, expected:
     browser.ensure_no_errors().with_context(|| path.to_owned())
 }
 
-fn write_config(dir: &Path, yaml: &str) -> Result<String> {
+fn write_config_file_and_build_flag(dir: &Path, yaml: &str) -> Result<String> {
     let config = dir.join("prometheus.yml");
     std::fs::write(&config, yaml)?;
     Ok(format!("--config.file={}", config.display()))
@@ -74,7 +74,7 @@ fn write_config(dir: &Path, yaml: &str) -> Result<String> {
 
 /// Returns ten minutes of samples up to `end`, at 15 s intervals: series that differ in two labels,
 /// a histogram, and one sample with hostile labels.
-fn demo_series(end: i64) -> Vec<Series> {
+fn build_web_ui_test_series(end: i64) -> Vec<Series> {
     let times = || (0..40).map(move |step| end - 600_000 + step * 15_000);
     let mut all_series: Vec<Series> = [("GET", "a:1"), ("POST", "a:1"), ("GET", "b:2")]
         .iter()
@@ -117,7 +117,7 @@ fn demo_series(end: i64) -> Vec<Series> {
 }
 
 #[test]
-fn every_page_shows_its_content() -> Result<()> {
+fn every_web_ui_page_shows_its_content() -> Result<()> {
     if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
@@ -126,7 +126,7 @@ fn every_page_shows_its_content() -> Result<()> {
     // Configure one target whose scrapes fail, and one that relabeling drops.
     let dropped = "relabel_configs: [{source_labels: [__address__], regex: 'gone:1', action: drop}]";
     let jobs = "static_configs: [{targets: ['127.0.0.1:1', 'gone:1'], labels: {evil: '<img src=x>'}}]";
-    let flag = write_config(
+    let flag = write_config_file_and_build_flag(
         dir.path(),
         &format!(
             "global: {{scrape_interval: 1s, scrape_failure_log_file: f}}\nrule_files: [r.yml]\nscrape_configs:\n- job_name: '<b>job</b>'\n  {jobs}\n  {dropped}\n"
@@ -135,7 +135,7 @@ fn every_page_shows_its_content() -> Result<()> {
     std::fs::write(dir.path().join("r.yml"), "groups: []\n")?;
 
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
-    // A loopback address is a separate target on each node.
+    // Every node scrapes a target with a loopback address itself, as a separate target.
     nodes[0].poll_until_some(Duration::from_secs(20), "each node has scraped its own target", |node| {
         let names = node.instant_query("count by (instance) (up == 0)", None)?;
         let mut names: Vec<String> = names
@@ -184,7 +184,7 @@ fn every_page_shows_its_content() -> Result<()> {
     expect_shown(&nodes[1], "rejections", &["bad_data", "127.0.0.1", markup])?;
     for replica in ["a", markup] {
         let series = Series::from_labels(&[("__name__", "m"), ("cluster", markup), ("__replica__", replica)]);
-        let body = encode_v2(&[series.with_float(SystemClock::new().now_ms(), 1.0)]);
+        let body = encode_remote_write_v2(&[series.with_float(SystemClock::new().now_ms(), 1.0)]);
         send_write_request(&mut node.client(), Version::V2, None, &body)?;
     }
     expect_shown(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", markup])?;
@@ -216,7 +216,7 @@ fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<(
     browser.open_url(&format!("{base_url}/graph"))?;
     // The query field has the focus, so only the keyboard is used from here on.
     browser.type_text("sum by (")?;
-    browser.wait_for_js(&element_with_text("[role=option]", "instance"))?;
+    browser.wait_for_js(&js_for_element_with_text("[role=option]", "instance"))?;
     browser.type_text("met")?;
     browser.wait_for_js(&format!(
         "{SELECTED_SUGGESTION}?.textContent.startsWith('method') && {SELECTED_SUGGESTION}"
@@ -242,7 +242,7 @@ fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<(
 
     // Label values are suggested immediately after the label name, and only those of the selected
     // metric.
-    browser.wait_for_js(&element_with_text("[role=option]", "b:2"))?;
+    browser.wait_for_js(&js_for_element_with_text("[role=option]", "b:2"))?;
     ensure!(browser.eval_js("document.querySelectorAll('[role=option]').length")? == 2);
     browser.press_key("ArrowDown", 0)?;
     browser.press_key("Enter", 0)?;
@@ -262,7 +262,7 @@ fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<(
     // Suggested values are inserted as escaped text.
     browser.open_url(&format!("{base_url}/graph?g0.expr=demo_hostile"))?;
     browser.type_text("{le=\"")?;
-    browser.wait_for_js(&element_with_text("[role=option]", "<img"))?;
+    browser.wait_for_js(&js_for_element_with_text("[role=option]", "<img"))?;
     browser.press_key("Enter", 0)?;
     browser.type_text("}")?;
     browser.press_key("Enter", 0)?;
@@ -326,7 +326,7 @@ fn check_completion_context_at_caret(browser: &mut Browser, base_url: &str) -> R
 
 /// Checks that links from Prometheus 2 and 3 keep their meaning, and that Isobar's links have the
 /// parameters that both versions read.
-fn check_prometheus_links(browser: &mut Browser, base_url: &str) -> Result<()> {
+fn check_prometheus_graph_link_compatibility(browser: &mut Browser, base_url: &str) -> Result<()> {
     let prometheus2_link = "g0.expr=demo_requests_total&g0.tab=0&g0.stacked=1&g0.range_input=30m&g0.end_input=2026-01-02%2003%3A04%3A05\
                &g0.moment_input=2026-01-02%2003%3A04%3A05&g0.step_input=20&g1.expr=up&g1.tab=1";
     let prometheus3_link = "g0.expr=up&g0.show_tree=0&g0.tab=graph&g0.end_input=2026-01-02+03%3A04%3A05&g0.moment_input=2026-01-02+03%3A04%3A05\
@@ -362,18 +362,18 @@ fn check_prometheus_links(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser.open_url(&format!("{base_url}/graph?{prometheus2_link}"))?;
     browser.wait_for_js("document.querySelectorAll('.panel').length === 2")?;
     browser.wait_for_js("document.querySelector('input.long').value === '2026-01-02 03:04:05'")?;
-    browser.click_element(&element_with_text("button", "Add query"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Add query"), 0)?;
     browser.type_text("demo_hostile")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_js("location.search.includes('g2.expr=demo_hostile')")?;
-    browser.click_element(&element_with_text("button", "Remove"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Remove"), 0)?;
     browser
         .wait_for_js("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
     browser.ensure_no_errors()
 }
 
 /// Checks that a page reloads itself if one of its scripts failed to load.
-fn check_reload_after_missing_script(browser: &mut Browser, base_url: &str) -> Result<()> {
+fn check_page_reloads_after_failed_script_load(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser.block_urls(Some("*/ui/why.js"))?;
     browser.open_url(&format!("{base_url}/graph?g0.expr=up"))?;
     browser.wait_for_js("sessionStorage.getItem('isobar.tries') > 0")?;
@@ -397,7 +397,7 @@ fn check_empty_result_explanation(browser: &mut Browser, base_url: &str) -> Resu
     ];
     ensure!(lines == json!(expected), "{lines}");
 
-    browser.click_element(&element_with_text(".why a", "3 series"), 0)?;
+    browser.click_element(&js_for_element_with_text(".why a", "3 series"), 0)?;
     browser.wait_for_js("document.querySelectorAll('.output tbody tr').length === 3")?;
     browser.ensure_no_errors()
 }
@@ -417,12 +417,12 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
 
     // Sort the legend by maximum. Each series has larger values than the previous one, so the order
     // is reversed.
-    browser.click_element(&element_with_text(".heads button", "Max"), 0)?;
+    browser.click_element(&js_for_element_with_text(".heads button", "Max"), 0)?;
     let rows = browser.eval_js(&names)?;
     ensure!(rows == json!([&distinct_labels[2], &distinct_labels[1], &distinct_labels[0]]), "{rows}");
-    browser.click_element(&element_with_text(".heads button", "Series"), 0)?;
+    browser.click_element(&js_for_element_with_text(".heads button", "Series"), 0)?;
 
-    browser.hover_over_element(&first_element(".chart"), (0.7, 0.4))?;
+    browser.hover_over_element(&js_for_first_matching_element(".chart"), (0.7, 0.4))?;
     let tooltip = browser.wait_for_js("document.querySelector('.tip:not([hidden])')?.innerText")?;
     let tooltip = tooltip.as_str().context("a tooltip")?;
     ensure!(tooltip.contains("UTC") && tooltip.contains("method=") && !tooltip.contains("job="), "{tooltip}");
@@ -442,7 +442,7 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
     }
 
     // Dragging over a quarter of the width selects about a quarter of the 15-minute range.
-    browser.drag_across(&first_element(".chart"), 0.4, 0.65)?;
+    browser.drag_across(&js_for_first_matching_element(".chart"), 0.4, 0.65)?;
     browser.wait_for_js("location.search.includes('end_input')")?;
     let range = browser
         .eval_js("import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)")?;
@@ -463,11 +463,11 @@ fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser
         .open_url(&format!("{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
     browser.wait_for_js(&format!("{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"))?;
-    browser.hover_over_element(&first_element("figure .chart"), (0.6, 0.5))?;
+    browser.hover_over_element(&js_for_first_matching_element("figure .chart"), (0.6, 0.5))?;
     browser.wait_for_js("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
 
     // The table shows buckets as bars, with the longest bar for the highest count.
-    browser.click_element(&element_with_text("[role=tab]", "Table"), 0)?;
+    browser.click_element(&js_for_element_with_text("[role=tab]", "Table"), 0)?;
     browser.wait_for_js("document.querySelectorAll('.bars i').length === 3")?;
     let widths = browser.eval_js(
         "[...document.querySelectorAll('.bars i')].map((bar) => Math.round(parseFloat(bar.style.width)))",
@@ -480,7 +480,7 @@ fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()
     browser.open_url(&format!("{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
     browser.wait_for_text("g0.end_input=tomorrow, which is not a time")?;
 
-    browser.click_element(&first_element("input.long"), 0)?;
+    browser.click_element(&js_for_first_matching_element("input.long"), 0)?;
     browser.type_text("2026-02-31 10:00")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_text(
@@ -519,7 +519,7 @@ fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
         )? == true
     );
 
-    browser.click_element(&first_element("input[type=checkbox]"), 0)?;
+    browser.click_element(&js_for_first_matching_element("input[type=checkbox]"), 0)?;
     browser.wait_for_js(
         "!document.body.innerText.includes('1 of 1 up') && document.body.innerText.includes('0 of 1 up')",
     )?;
@@ -532,7 +532,7 @@ fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser.wait_for_text("No targets match.")?;
 
     browser.open_url(&format!("{base_url}/service-discovery?pool=picky"))?;
-    browser.click_element(&element_with_text("button", "Steps"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Steps"), 0)?;
     for text in ["regex: \"gone.*\"", "host=\"gone\"", "drops the target"] {
         browser.wait_for_text(text)?;
     }
@@ -546,7 +546,7 @@ fn check_configuration_page(browser: &mut Browser, base_url: &str) -> Result<()>
 
     browser.eval_js("document.addEventListener('copy', () => { window.copied = document.activeElement.value ?? String(getSelection()); })")?;
     browser.eval_js("Object.defineProperty(window, 'isSecureContext', {value: false}), 1")?;
-    browser.click_element(&element_with_text("button", "Copy"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Copy"), 0)?;
     browser.wait_for_text("Copied")?;
     browser.wait_for_js("window.copied?.includes('job_name: cloud')")?;
     browser.ensure_no_errors()
@@ -588,7 +588,7 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("self.json");
     std::fs::write(&file, "[]")?;
-    let flag = write_config(
+    let flag = write_config_file_and_build_flag(
         dir.path(),
         "global: {scrape_interval: 1s}\nscrape_configs:\n\
          - {job_name: self, file_sd_configs: [{files: [self.json], refresh_interval: 1s}]}\n\
@@ -605,8 +605,8 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
 
     // End the samples 30 s ago, because a chart ends at the last step of its range query, which may
     // be before now.
-    let series = demo_series(SystemClock::new().now_ms() - 30_000);
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+    let series = build_web_ui_test_series(SystemClock::new().now_ms() - 30_000);
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204);
     node.poll_until_some(Duration::from_secs(30), "both targets were scraped", |node| {
         Ok((node.query_value("count(up)", None)? == Some(2.0)
             && node.query_value("sum(up)", None)? == Some(1.0))
@@ -627,7 +627,7 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
     let checks: [(&str, PageCheck); 11] = [
         ("expressions", check_completion_context_at_caret),
         ("completion", check_query_autocompletion),
-        ("links", check_prometheus_links),
+        ("links", check_prometheus_graph_link_compatibility),
         ("empty results", check_empty_result_explanation),
         ("series", check_series_chart),
         ("histograms", check_histogram_chart),
@@ -635,7 +635,7 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
         ("targets", check_targets_page),
         ("configuration", check_configuration_page),
         ("small windows", check_pages_in_small_window),
-        ("missing scripts", check_reload_after_missing_script),
+        ("missing scripts", check_page_reloads_after_failed_script_load),
     ];
     for (name, check) in checks {
         check(&mut browser, &base_url).context(name)?;

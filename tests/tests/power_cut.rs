@@ -48,8 +48,9 @@ fn writer_process() -> Result<()> {
     };
 
     let wal = open_wal(Path::new(&dir), bug)?;
-    // A synced write also persists earlier unsynced writes, so with a seeded bug only the affected
-    // kind of record is written.
+    // With a deliberately injected missing fsync, write only the kind of record that it affects
+    // (votes or entries). A synced write of the other kind would also persist the unsynced records
+    // and hide the bug.
     let votes_only = bug == Some(SeededBug::UnsyncedVote);
     let entries_only = bug == Some(SeededBug::UnsyncedAppend);
 
@@ -97,8 +98,8 @@ struct Acked {
     votes: BTreeMap<u64, u64>,
 }
 
-/// Writes to a WAL with the seeded bug `bug`, cuts the power after `cut_after` acknowledgements,
-/// and describes the acknowledged writes that were lost.
+/// Writes to a WAL with the deliberately injected bug `bug`, cuts the power after `cut_after`
+/// acknowledgements, and describes the acknowledged writes that were lost.
 fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> {
     let mut disk = Disk::new(96)?;
     let mut child = Command::new(std::env::current_exe()?)
@@ -162,7 +163,7 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
 
 #[test]
 fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     for cut_after in [1, 7, 50, 130, 400] {
@@ -173,7 +174,7 @@ fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
 
 #[test]
 fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     // Unsynced data may reach the disk by chance, so the power is cut at several points. At least
@@ -191,7 +192,7 @@ fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
 
 #[test]
 fn a_disk_is_restored_while_mounted_in_another_namespace() -> Result<()> {
-    if !has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
 

@@ -17,7 +17,7 @@ fn env_var_as_number(name: &str) -> Result<Option<u64>> {
     env_var(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
 }
 
-fn find_action_by_name(name: &str) -> Result<Action> {
+fn find_scenario_action_by_name(name: &str) -> Result<Action> {
     ACTIONS.iter().find(|action| action.name == name).copied().with_context(|| {
         let action_names: Vec<&str> = ACTIONS.iter().map(|action| action.name).collect();
         format!(
@@ -37,7 +37,7 @@ fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()>
         env_var_as_number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
 
     let mut actions: Vec<Action> = match env_var("ISOBAR_PRODUCTION_ACTIONS") {
-        Some(names) => names.split(',').map(find_action_by_name).collect::<Result<_>>()?,
+        Some(names) => names.split(',').map(find_scenario_action_by_name).collect::<Result<_>>()?,
         None => ACTIONS.iter().filter(|action| is_soak || !action.soak_only).copied().collect(),
     };
     actions.retain(|action| !action.needs_disks || Requirement::Disks.is_met_by_this_machine());
@@ -48,7 +48,7 @@ fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()>
         .map_err(anyhow::Error::msg)
         .context("a long run needs Prometheus 3")?;
 
-    production::run_production_scenario(&Plan {
+    production::run_production_like_fault_test(&Plan {
         seed,
         actions,
         duration: Duration::from_secs(60 * minutes.unwrap_or(0)),

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const FLAGS: &[&str] = &[
     "--storage.tsdb.retention.time=0s",
@@ -41,7 +41,7 @@ fn expect_query_rejection(
     ensure!(expected_texts.iter().all(|part| text.contains(part)), "{form_prefix}: {text}");
     ensure!(text.len() < 1_000, "{form_prefix}: the error must not quote the whole query: {text}");
 
-    let (code, active) = get_json(client, "/api/v1/status/active_queries")?;
+    let (code, active) = fetch_status_and_json(client, "/api/v1/status/active_queries")?;
     ensure!(code == 200 && active["data"].as_array().is_some_and(Vec::is_empty), "{form_prefix}: {active}");
     let (code, response) = post_form(client, "/api/v1/query", "query=count(m)&time=600")?;
     ensure!(
@@ -51,7 +51,7 @@ fn expect_query_rejection(
     Ok(())
 }
 
-fn get_json(client: &mut Client, path: &str) -> Result<(u16, Value)> {
+fn fetch_status_and_json(client: &mut Client, path: &str) -> Result<(u16, Value)> {
     let (status, body) = client.fetch_status_and_body("GET", path, &[], &[])?;
     Ok((status, serde_json::from_slice(&body).context("JSON")?))
 }
@@ -69,7 +69,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
             })
         })
         .collect();
-    let response = send_write_request(client, Version::V2, None, &encode_v2(&series))?;
+    let response = send_write_request(client, Version::V2, None, &encode_remote_write_v2(&series))?;
     ensure!(response.status == 204, "{}: {}", response.status, response.text);
 
     let query = |text: &str| format!("query={}&time=600", percent_encode(text));
@@ -162,7 +162,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
 }
 
 #[test]
-fn timed_a_timeout_error_names_the_flag() -> Result<()> {
+fn timed_query_timeout_error_names_the_timeout_flag() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), &["--query.timeout=50ms"])?;
     // This query takes a billion sequential steps.

@@ -17,7 +17,7 @@ use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
-    Series, Version, encode_v2, memory_source_to_remote_write_series, send_write_request,
+    Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,
 };
 
 const FEATURES: &str = "--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers";
@@ -38,7 +38,7 @@ fn env_var(name: &str) -> Option<String> {
 /// Splits series into write requests that must be sent in order. Prometheus appends the floats of a
 /// series before its histograms and would then reject the older ones, so each request has one run
 /// of points of a single kind per series.
-fn split_into_ordered_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series>>> {
+fn split_series_into_ordered_write_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series>>> {
     let mut requests: Vec<Vec<Series>> = Vec::new();
     for mut series in all_series {
         // Drop the `__type__` label, because its meaning for matching has changed since Prometheus
@@ -90,7 +90,7 @@ fn parse_quoted_number(value: &Value) -> Result<f64> {
 }
 
 /// Inserts the components of one float or histogram point into `points`.
-fn insert_point(points: &mut BTreeMap<(i64, String), f64>, pair: &Value) -> Result<()> {
+fn insert_query_result_point_components(points: &mut BTreeMap<(i64, String), f64>, pair: &Value) -> Result<()> {
     let timestamp = (pair[0].as_f64().context("a timestamp")? * 1000.0).round() as i64;
     let Value::Object(histogram) = &pair[1] else {
         points.insert((timestamp, "value".into()), parse_quoted_number(&pair[1])?);
@@ -110,7 +110,7 @@ fn insert_point(points: &mut BTreeMap<(i64, String), f64>, pair: &Value) -> Resu
     Ok(())
 }
 
-fn run_query(client: &mut Client, path: &str, form: &str) -> Result<QueryResponse> {
+fn post_promql_query_and_parse_response(client: &mut Client, path: &str, form: &str) -> Result<QueryResponse> {
     let (_, body) = client.fetch_status_and_body("POST", path, &[FORM_HEADER], form.as_bytes())?;
     let response: Value = serde_json::from_slice(&body)
         .with_context(|| format!("{form}: {}", String::from_utf8_lossy(&body)))?;
@@ -130,20 +130,20 @@ fn run_query(client: &mut Client, path: &str, form: &str) -> Result<QueryRespons
     let error = (response["status"] != "success").then(|| (text("errorType"), text("error")));
     match response["data"]["resultType"].as_str() {
         Some("scalar") => {
-            insert_point(points.entry(String::new()).or_default(), &response["data"]["result"])?
+            insert_query_result_point_components(points.entry(String::new()).or_default(), &response["data"]["result"])?
         }
         _ => {
             for series in response["data"]["result"].as_array().into_iter().flatten() {
                 let series_points = points.entry(series["metric"].to_string()).or_default();
                 for key in ["value", "histogram"] {
-                    series.get(key).map(|pair| insert_point(series_points, pair)).transpose()?;
+                    series.get(key).map(|pair| insert_query_result_point_components(series_points, pair)).transpose()?;
                 }
                 for key in ["values", "histograms"] {
                     series[key]
                         .as_array()
                         .into_iter()
                         .flatten()
-                        .try_for_each(|pair| insert_point(series_points, pair))?;
+                        .try_for_each(|pair| insert_query_result_point_components(series_points, pair))?;
                 }
             }
         }
@@ -163,7 +163,7 @@ fn is_approximately_equal(a: f64, b: f64) -> bool {
 /// Returns the known reason, if any, why Prometheus 3.14 differs from 3.16 or from Isobar for
 /// `query` in the way described by `difference`. All reasons are explained in
 /// `docs/reference/promql.md`.
-fn known_difference_reason(query: &str, difference: &str) -> Option<&'static str> {
+fn reason_for_known_difference_from_prometheus(query: &str, difference: &str) -> Option<&'static str> {
     let query_contains_any = |names: &[&str]| names.iter().any(|name| query.contains(name));
     if difference.starts_with("notes") {
         return match () {
@@ -210,7 +210,7 @@ fn buckets_exceed_count(points: &BTreeMap<(i64, String), f64>, timestamp: i64) -
 }
 
 /// Describes the first difference between two responses, if any.
-fn first_difference(ours: &QueryResponse, theirs: &QueryResponse) -> Option<String> {
+fn first_difference_between_query_responses(ours: &QueryResponse, theirs: &QueryResponse) -> Option<String> {
     let error_type = |a: &QueryResponse| a.error.as_ref().map(|(error_type, _)| error_type.clone());
     // A "runtime error" from Prometheus is a bug on its side, so there is no result to compare.
     if theirs.error.as_ref().is_some_and(|(_, text)| text.contains("runtime error")) {
@@ -278,12 +278,12 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
 
         let mut random = Random::new(seed);
         let requests =
-            split_into_ordered_requests(memory_source_to_remote_write_series(&random_series(&mut random))?)?;
+            split_series_into_ordered_write_requests(memory_source_to_remote_write_series(&random_series(&mut random))?)?;
         let mut ours = node.client();
         let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
             for part in &requests {
-                let response = send_write_request(client, Version::V2, None, &encode_v2(part))?;
+                let response = send_write_request(client, Version::V2, None, &encode_remote_write_v2(part))?;
                 ensure!(response.status == 204, "writing: {} {}", response.status, response.text);
             }
         }
@@ -313,12 +313,12 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             };
 
             let form = format!("query={}&{times}", percent_encode(&text));
-            let our_response = run_query(&mut ours, path, &form)?;
-            let their_response = run_query(&mut theirs, path, &form)?;
+            let our_response = post_promql_query_and_parse_response(&mut ours, path, &form)?;
+            let their_response = post_promql_query_and_parse_response(&mut theirs, path, &form)?;
             failed += usize::from(our_response.error.is_some());
             empty += usize::from(our_response.error.is_none() && our_response.points.is_empty());
-            if let Some(difference) = first_difference(&our_response, &their_response) {
-                match known_difference_reason(&text, &difference) {
+            if let Some(difference) = first_difference_between_query_responses(&our_response, &their_response) {
+                match reason_for_known_difference_from_prometheus(&text, &difference) {
                     Some(reason) => *explained.entry(reason).or_default() += 1,
                     None => different.push(format!("{text}   (seed {seed}, {times})\n    {difference}")),
                 }

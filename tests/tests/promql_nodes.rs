@@ -11,7 +11,7 @@ use model::seam::fake::MemorySource;
 use serde_json::Value;
 use tests::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Version, encode_v2, memory_source_to_remote_write_series, send_write_request};
+use tests::remote_write::{Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request};
 
 const FLAGS: &[&str] = &[
     "--tenancy.enabled",
@@ -23,22 +23,22 @@ const FLAGS: &[&str] = &[
 const QUERIES_PER_DATASET: u64 = 100;
 
 #[allow(clippy::disallowed_methods, reason = "environment variables configure longer runs")]
-fn env_number(name: &str, default: u64) -> u64 {
+fn read_number_from_env_var(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// Writes all series of `source` in chunks, rotating over `clients`.
-fn write_round_robin(clients: &mut [Client], tenant: &str, source: &MemorySource) -> Result<()> {
+fn write_series_to_nodes_round_robin(clients: &mut [Client], tenant: &str, source: &MemorySource) -> Result<()> {
     for (index, chunk) in memory_source_to_remote_write_series(source)?.chunks(20).enumerate() {
         let node = index % clients.len();
-        let response = send_write_request(&mut clients[node], Version::V2, Some(tenant), &encode_v2(chunk))?;
+        let response = send_write_request(&mut clients[node], Version::V2, Some(tenant), &encode_remote_write_v2(chunk))?;
         ensure!(response.status == 204, "{}: {}", response.status, response.text);
     }
     Ok(())
 }
 
 /// Sends a query and returns the status and the raw response body.
-fn run_query(
+fn send_promql_query_request(
     client: &mut Client,
     tenant: &str,
     use_start_timestamps: bool,
@@ -55,9 +55,9 @@ fn run_query(
 
 #[test]
 fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
-    let count = env_number("ISOBAR_NODES_QUERIES", 300);
-    let first_seed = env_number("ISOBAR_NODES_SEED", 1);
-    let replication_factor = env_number("ISOBAR_NODES_COPIES", 1);
+    let count = read_number_from_env_var("ISOBAR_NODES_QUERIES", 300);
+    let first_seed = read_number_from_env_var("ISOBAR_NODES_SEED", 1);
+    let replication_factor = read_number_from_env_var("ISOBAR_NODES_COPIES", 1);
 
     let dir = tempfile::tempdir()?;
     let single_node = Node::start(&dir.path().join("one"), FLAGS)?;
@@ -76,8 +76,8 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
         let tenant = format!("seed-{seed}");
         let mut random = Random::new(seed);
         let source = random_series(&mut random);
-        write_round_robin(&mut single_client, &tenant, &source)?;
-        write_round_robin(&mut clients, &tenant, &source)?;
+        write_series_to_nodes_round_robin(&mut single_client, &tenant, &source)?;
+        write_series_to_nodes_round_robin(&mut clients, &tenant, &source)?;
 
         let mut queries = QueryGenerator::new(seed, true);
         for index in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
@@ -96,8 +96,8 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
             let form = format!("query={}&{times}", percent_encode(&text));
 
             let node = index as usize % clients.len();
-            let expected = run_query(&mut single_client[0], &tenant, use_start_timestamps, &form, path)?;
-            let found = run_query(&mut clients[node], &tenant, use_start_timestamps, &form, path)?;
+            let expected = send_promql_query_request(&mut single_client[0], &tenant, use_start_timestamps, &form, path)?;
+            let found = send_promql_query_request(&mut clients[node], &tenant, use_start_timestamps, &form, path)?;
             let response: Value = serde_json::from_slice(&expected.1).context("JSON")?;
             failed += usize::from(expected.0 != 200);
             empty += usize::from(response["data"]["result"].as_array().is_some_and(Vec::is_empty));
@@ -113,7 +113,7 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
             }
 
             if index % 10 == 0 {
-                let (_, body) = run_query(
+                let (_, body) = send_promql_query_request(
                     &mut clients[node],
                     &tenant,
                     use_start_timestamps,

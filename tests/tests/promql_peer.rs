@@ -14,7 +14,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::Node;
-use tests::oracle::{SeriesToSend, encode_write_request};
+use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
 
 /// A seeded xorshift random number generator.
@@ -43,7 +43,7 @@ const COUNTER_START: f64 = 1e6;
 
 /// Generates counters with resets, gauges and classic histograms, with gaps and stale markers. All
 /// values are integers or quarters, so that sums are exact in any order.
-fn generate_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSend> {
+fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSend> {
     let mut all_series = Vec::new();
     for name in ["a_total", "b_total", "g", "h_bucket"] {
         for instance in 0..4 {
@@ -206,8 +206,9 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
         }
         7 => {
             let other = random_vector_expr(rng, depth - 1);
-            // Generate no filtering comparisons between vectors: unlike in Prometheus 2.42, pairs
-            // that a comparison drops now count as matches in vector matching.
+            // Generate no comparisons between vectors without `bool`, because their results differ
+            // from Prometheus 2.42: the pairs of series that such a comparison drops now count as
+            // matches in vector matching.
             let operator =
                 rng.choose_random_option(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
             let is_set_operator = matches!(operator, "and" | "or" | "unless");
@@ -306,7 +307,7 @@ fn is_approximately_equal(a: f64, b: f64) -> bool {
 }
 
 /// Describes the first difference between two results, if any.
-fn first_difference(
+fn describe_first_query_result_difference(
     ours: &Result<QueryResult, String>,
     theirs: &Result<QueryResult, String>,
 ) -> Option<String> {
@@ -336,7 +337,7 @@ fn first_difference(
 }
 
 #[allow(clippy::disallowed_methods, reason = "a test takes its size from the environment")]
-fn env_number(name: &str, default: u64) -> u64 {
+fn env_var_as_number_or_default(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
@@ -344,7 +345,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let binary = match tests::peer::debian_prometheus() {
+    let binary = match tests::peer::debian_prometheus_server_path() {
         Ok(binary) => binary,
         Err(reason) => {
             has_test_prerequisites("peers", Some(reason));
@@ -355,14 +356,14 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let features = "--enable-feature=promql-at-modifier,promql-negative-offset";
     let (_peer, address) = start_prometheus(&binary, &dir.path().join("peer"), features)?;
     let node = Node::start(&dir.path().join("data"), &[])?;
-    let queries = env_number("ISOBAR_DIFF_QUERIES", 400);
-    let seed = env_number("ISOBAR_DIFF_SEED", 42);
+    let queries = env_var_as_number_or_default("ISOBAR_DIFF_QUERIES", 400);
+    let seed = env_var_as_number_or_default("ISOBAR_DIFF_SEED", 42);
     let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
 
     // Generate an hour of data that starts on a full minute and ends a few minutes ago.
     let first_ms = (SystemClock::new().now_ms() - 4_000_000) / 60_000 * 60_000;
-    let series = generate_series(&mut rng, first_ms, 240);
-    let body = encode_write_request(series);
+    let series = generate_random_test_series(&mut rng, first_ms, 240);
+    let body = encode_remote_write_v1_request(series);
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
@@ -394,7 +395,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
 
         let our_result = run_range_query(&mut ours, &path)?;
         let their_result = run_range_query(&mut theirs, &path)?;
-        match first_difference(&our_result, &their_result) {
+        match describe_first_query_result_difference(&our_result, &their_result) {
             None => {
                 equal += 1;
                 empty += usize::from(our_result.as_ref().is_ok_and(BTreeMap::is_empty));

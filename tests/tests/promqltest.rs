@@ -62,7 +62,7 @@ fn run_promql_test_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outco
     total
 }
 
-fn assert_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
+fn assert_promql_test_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
     let total = run_promql_test_scripts(dir, run);
     let failures = &total.failures;
     assert!(
@@ -75,7 +75,7 @@ fn assert_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, Stri
     assert!(total.passed > 0, "no script in {}", dir.display());
 }
 
-fn isobar_scripts_dir() -> PathBuf {
+fn isobar_promql_test_scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts")
 }
 
@@ -83,7 +83,7 @@ fn isobar_scripts_dir() -> PathBuf {
     clippy::disallowed_methods,
     reason = "the directory of upstream's scripts is named by the environment"
 )]
-fn upstream_scripts_dir() -> Option<PathBuf> {
+fn upstream_promql_test_scripts_dir() -> Option<PathBuf> {
     let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if dir.is_none() {
         let reason = "ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value";
@@ -97,61 +97,61 @@ fn replication_factor_from_env() -> u32 {
     std::env::var("ISOBAR_PROMQLTEST_COPIES").map_or(1, |text| text.parse().expect("a number"))
 }
 
-fn assert_scripts_pass_over_http(dir: &Path) {
+fn assert_promql_scripts_pass_over_http(dir: &Path) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let node = Node::start(&data.path().join("data"), promqltest::FLAGS).expect("the node starts");
     let mut remote = RemoteRunner::new([node.address.as_str()]);
-    assert_scripts_pass(dir, |text| remote.run_promql_test_script(text));
+    assert_promql_test_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }
 
 /// Runs the scripts against three nodes with 8 shards of `replication_factor` replicas each,
 /// rotating the queries over the nodes.
-fn assert_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32) {
+fn assert_promql_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
     let (nodes, _) = tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
-    assert_scripts_pass(dir, |text| remote.run_promql_test_script(text));
+    assert_promql_test_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }
 
 #[test]
 fn isobar_promql_scripts_pass_in_memory() {
     for mode in MODES {
-        assert_scripts_pass(&isobar_scripts_dir(), |text| promqltest::run_script_in_memory(text, mode));
+        assert_promql_test_scripts_pass(&isobar_promql_test_scripts_dir(), |text| promqltest::run_promql_test_script_in_memory(text, mode));
     }
 }
 
 #[test]
 fn isobar_promql_scripts_pass_over_http() {
-    assert_scripts_pass_over_http(&isobar_scripts_dir());
+    assert_promql_scripts_pass_over_http(&isobar_promql_test_scripts_dir());
 }
 
 #[test]
 fn upstream_promql_scripts_pass_in_memory() {
-    if let Some(dir) = upstream_scripts_dir() {
+    if let Some(dir) = upstream_promql_test_scripts_dir() {
         for mode in MODES {
-            assert_scripts_pass(&dir, |text| promqltest::run_script_in_memory(text, mode));
+            assert_promql_test_scripts_pass(&dir, |text| promqltest::run_promql_test_script_in_memory(text, mode));
         }
     }
 }
 
 #[test]
 fn upstream_promql_scripts_pass_over_http() {
-    if let Some(dir) = upstream_scripts_dir() {
-        assert_scripts_pass_over_http(&dir);
+    if let Some(dir) = upstream_promql_test_scripts_dir() {
+        assert_promql_scripts_pass_over_http(&dir);
     }
 }
 
 #[test]
 fn isobar_promql_scripts_pass_on_three_nodes() {
-    assert_scripts_pass_on_three_nodes(&isobar_scripts_dir(), 1);
+    assert_promql_scripts_pass_on_three_nodes(&isobar_promql_test_scripts_dir(), 1);
 }
 
 /// `ISOBAR_PROMQLTEST_COPIES=3` replicates all series to every node.
 #[test]
 fn upstream_promql_scripts_pass_on_three_nodes() {
-    if let Some(dir) = upstream_scripts_dir() {
-        assert_scripts_pass_on_three_nodes(&dir, replication_factor_from_env());
+    if let Some(dir) = upstream_promql_test_scripts_dir() {
+        assert_promql_scripts_pass_on_three_nodes(&dir, replication_factor_from_env());
     }
 }

@@ -13,7 +13,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::{Node, binary_path};
 use tests::peer::{prometheus3_binary, start_prometheus};
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const MINUTE: i64 = 60_000;
 
@@ -41,7 +41,7 @@ groups:
 
 /// Returns the series that one replica of an HA pair scraped every 15 s up to `end`. With a
 /// `cluster`, returns them as Isobar stores them, with some deliberate differences.
-fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
+fn series_scraped_by_ha_replica(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
     let times = |minutes: i64| (0..minutes * 4).rev().map(move |k| end - offset - k * 15_000);
     let empty_series = |name, instance| {
         let mut labels = vec![("__name__", name), ("job", "api"), ("instance", instance)];
@@ -87,7 +87,7 @@ fn run_query_compare_command(dir: &Path, args: &[&str]) -> Result<(Option<i32>, 
     Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
-fn dashboard_fixture() -> Value {
+fn test_grafana_dashboard_json() -> Value {
     let panel = |title, expr| json!({"title": title, "targets": [{"refId": "A", "expr": expr}]});
     json!({"dashboard": {
         "templating": {"list": [
@@ -119,7 +119,7 @@ fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> R
         ("equal.yml", EQUAL_RULES),
         ("different.yml", DIFFERENT_RULES),
         ("empty.yml", "groups: [{name: g, rules: [{alert: A, expr: nothing}]}]"),
-        ("dashboard.json", &dashboard_fixture().to_string()),
+        ("dashboard.json", &test_grafana_dashboard_json().to_string()),
         ("broken.json", "{"),
         ("other.json", "{}"),
         ("tenant.yml", "http_headers: {X-Scope-OrgID: {values: [pair]}}"),
@@ -136,11 +136,11 @@ fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> R
     // test takes.
     let end = SystemClock::new().now_ms() / MINUTE * MINUTE + 5 * MINUTE;
     for (mut client, series) in [
-        (Client::new(&prometheus_address), scraped_series(end, 0, None)),
-        (node.client(), scraped_series(end, 7_000, Some("eu"))),
-        (node.client(), scraped_series(end, 3_000, Some("us"))),
+        (Client::new(&prometheus_address), series_scraped_by_ha_replica(end, 0, None)),
+        (node.client(), series_scraped_by_ha_replica(end, 7_000, Some("eu"))),
+        (node.client(), series_scraped_by_ha_replica(end, 3_000, Some("us"))),
     ] {
-        let response = send_write_request(&mut client, Version::V2, Some("pair"), &encode_v2(&series))?;
+        let response = send_write_request(&mut client, Version::V2, Some("pair"), &encode_remote_write_v2(&series))?;
         ensure!(response.status == 204, "{response:?}");
     }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use tests::has_test_prerequisites;
 use tests::limits::{Cgroup, missing_cgroup_prerequisite};
 use tests::node::Node;
-use tests::remote_write::{Series, encode_v1};
+use tests::remote_write::{Series, encode_remote_write_v1};
 
 /// The timeout of every wait, which only serves to detect a hang. Queries run at a low priority and
 /// take ten times as long on a busy machine.
@@ -31,7 +31,7 @@ fn request_as_tenant(node: &Node, tenant: &str, method: &str, path: &str, body: 
 
 /// Sends one remote write request, without retrying.
 fn write_series(node: &Node, tenant: &str, series: &[Series]) -> Result<()> {
-    let body = snap::raw::Encoder::new().compress_vec(&encode_v1(series))?;
+    let body = snap::raw::Encoder::new().compress_vec(&encode_remote_write_v1(series))?;
     request_as_tenant(node, tenant, "POST", "/api/v1/write", &body).map(drop)
 }
 

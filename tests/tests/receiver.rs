@@ -8,7 +8,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use tests::node::Node;
-use tests::remote_write::{ProtoWriter, Series, Version, encode_v1, encode_v2, send_write_request};
+use tests::remote_write::{ProtoWriter, Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request};
 
 /// A test case: its name, the series sent, and the numbers of samples, histograms and exemplars
 /// stored. Unless everything is stored, the status is 400.
@@ -20,8 +20,9 @@ fn float_series(labels: &[(&str, &str)], timestamp: i64, value: f64) -> Series {
 
 const JOB: &[(&str, &str)] = &[("__name__", "up"), ("job", "testjob"), ("instance", "localhost:9090")];
 
-/// Adds cases that combine every kind of float value with every kind of label set.
-fn add_float_cases(timestamp: i64, out: &mut Vec<Case>) {
+/// Adds remote write test cases that combine every kind of float value with every kind of label
+/// set.
+fn add_float_remote_write_test_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (number, value) in
         [1.0, model::stale_nan(), f64::from_bits(0x7ff8_0000_0000_0001), f64::INFINITY, f64::NEG_INFINITY]
             .into_iter()
@@ -99,7 +100,7 @@ fn custom_buckets_histogram() -> Histogram {
     }
 }
 
-fn add_histogram_cases(timestamp: i64, out: &mut Vec<Case>) {
+fn add_histogram_remote_write_test_cases(timestamp: i64, out: &mut Vec<Case>) {
     let series_with = |name: &str, h: Histogram| {
         vec![Series::from_labels(&[("__name__", name)]).with_histogram(timestamp, h)]
     };
@@ -158,7 +159,7 @@ fn add_histogram_cases(timestamp: i64, out: &mut Vec<Case>) {
     out.push(("histogram: one of two is bad".into(), good, [0, 1, 1]));
 }
 
-fn add_exemplar_cases(timestamp: i64, out: &mut Vec<Case>) {
+fn add_exemplar_remote_write_test_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (name, labels) in [
         ("trace", &[("trace_id", "abc123def456")][..]),
         ("span", &[("trace_id", "xyz789"), ("span_id", "span123")]),
@@ -224,7 +225,7 @@ fn add_exemplar_cases(timestamp: i64, out: &mut Vec<Case>) {
     out.push(("exemplar: too long".into(), vec![long], [1, 0, 0]));
 }
 
-fn add_metadata_cases(timestamp: i64, out: &mut Vec<Case>) {
+fn add_metadata_remote_write_test_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (number, kind) in (0..).zip([
         MetricKind::Unknown,
         MetricKind::Counter,
@@ -263,7 +264,7 @@ fn add_metadata_cases(timestamp: i64, out: &mut Vec<Case>) {
     out.push(("fifty with everything".into(), many, [50, 0, 50]));
 }
 
-fn add_timestamp_cases(timestamp: i64, out: &mut Vec<Case>) {
+fn add_timestamp_remote_write_test_cases(timestamp: i64, out: &mut Vec<Case>) {
     let series_named = |name: &str| Series::from_labels(&[("__name__", name)]);
     let mut started = series_named("t_started")
         .with_float(timestamp, 1.0)
@@ -313,20 +314,20 @@ fn add_timestamp_cases(timestamp: i64, out: &mut Vec<Case>) {
 }
 
 /// Returns the numbers of samples, histograms and exemplars in `series`.
-fn count_sent_items(series: &[Series]) -> [u64; 3] {
+fn count_samples_histograms_and_exemplars(series: &[Series]) -> [u64; 3] {
     let sum = |count: fn(&Series) -> usize| series.iter().map(count).sum::<usize>() as u64;
     [sum(|s| s.samples.len()), sum(|s| s.histograms.len()), sum(|s| s.exemplars.len())]
 }
 
 #[test]
-fn each_request_gets_the_right_status_and_written_counts() -> Result<()> {
+fn each_remote_write_request_gets_the_right_status_and_written_counts() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
     let timestamp = SystemClock::new().now_ms() - 10_000;
 
     let mut cases = Vec::new();
     for add_cases in
-        [add_float_cases, add_histogram_cases, add_exemplar_cases, add_metadata_cases, add_timestamp_cases]
+        [add_float_remote_write_test_cases, add_histogram_remote_write_test_cases, add_exemplar_remote_write_test_cases, add_metadata_remote_write_test_cases, add_timestamp_remote_write_test_cases]
     {
         add_cases(timestamp, &mut cases);
     }
@@ -334,14 +335,14 @@ fn each_request_gets_the_right_status_and_written_counts() -> Result<()> {
     let mut mismatches = Vec::new();
     let mut client = node.client();
     for (name, series, stored) in &cases {
-        let is_fully_stored = count_sent_items(series) == *stored
+        let is_fully_stored = count_samples_histograms_and_exemplars(series) == *stored
             && series
                 .iter()
                 .all(|s| !(s.samples.is_empty() && s.histograms.is_empty() && s.exemplars.is_empty()));
         let expected_status = if is_fully_stored { 204 } else { 400 };
         // Send each request twice: a repeated request must get the same response.
         for _ in 0..2 {
-            let response = send_write_request(&mut client, Version::V2, None, &encode_v2(series))?;
+            let response = send_write_request(&mut client, Version::V2, None, &encode_remote_write_v2(series))?;
             if response.status != expected_status || response.written != Some(*stored) {
                 mismatches.push(format!("{name}: {expected_status} {stored:?} expected: {response:?}"));
             }
@@ -364,11 +365,12 @@ fn each_request_gets_the_right_status_and_written_counts() -> Result<()> {
     Ok(())
 }
 
-/// A header test case: its name, the headers, the body, and the expected status.
+/// A test case for remote write request headers: its name, the headers, the body, and the expected
+/// HTTP status.
 type HeaderCase<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [u8], u16);
 
 #[test]
-fn headers_select_the_protocol_version() -> Result<()> {
+fn request_headers_select_the_remote_write_protocol_version() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
     let timestamp = SystemClock::new().now_ms() - 10_000;
@@ -377,8 +379,8 @@ fn headers_select_the_protocol_version() -> Result<()> {
     let v2_type = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
     let compress = |body: &[u8]| snap::raw::Encoder::new().compress_vec(body);
     let series = vec![Series::from_labels(JOB).with_float(timestamp, 1.0)];
-    let v1_body = compress(&encode_v1(&series))?;
-    let v2_body = compress(&encode_v2(&series))?;
+    let v1_body = compress(&encode_remote_write_v1(&series))?;
+    let v2_body = compress(&encode_remote_write_v2(&series))?;
     let mut corrupt = v2_body.clone();
     corrupt[0] = b'0';
     let post = |headers: &[(&str, &str)], body: &[u8]| {
@@ -456,7 +458,7 @@ fn headers_select_the_protocol_version() -> Result<()> {
         Series::from_labels(&[("job", "x")]).with_float(timestamp, 1.0),
         Series::from_labels(&[("__name__", "good")]).with_float(timestamp, 1.0),
     ];
-    let response = send_write_request(&mut client, Version::V1, None, &encode_v1(&bad))?;
+    let response = send_write_request(&mut client, Version::V1, None, &encode_remote_write_v1(&bad))?;
     ensure!(
         (response.status, response.written) == (400, None) && response.text.contains("1 were"),
         "{response:?}"
@@ -469,7 +471,7 @@ fn headers_select_the_protocol_version() -> Result<()> {
             1.0,
             &[("trace_id", &long)],
         )];
-    let response = send_write_request(&mut client, Version::V1, None, &encode_v1(&exemplar))?;
+    let response = send_write_request(&mut client, Version::V1, None, &encode_remote_write_v1(&exemplar))?;
     ensure!((response.status, response.written) == (204, None), "{response:?}");
     ensure!(
         node.query_value("count({__name__=~\"good|long\"})", Some((timestamp + 1) as f64 / 1e3))?

@@ -29,7 +29,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::{Node, free_loopback_address};
-use tests::peer::{ChildGuard, debian_package_binary, debian_prometheus, start_prometheus};
+use tests::peer::{ChildGuard, debian_package_binary, debian_prometheus_server_path, start_prometheus};
 use tests::three_nodes;
 use tests::wire::WriteRequest;
 
@@ -60,7 +60,7 @@ const EXPRESSIONS: [&str; 15] = [
 /// Builds a write request for twenty instances of a region, each with a counter for two paths and a
 /// gauge. Values are multiples of `unit`. With `with_region_label`, the series have a `region`
 /// label.
-fn region_write_body(
+fn build_remote_write_body_for_region(
     (region, instance_offset): (&str, u64),
     with_region_label: bool,
     now: i64,
@@ -91,11 +91,11 @@ fn region_write_body(
     request.compressed_body()
 }
 
-fn write_to_node(node: &Node, body: &[u8]) -> Result<()> {
-    write_to_address(&node.address, body)
+fn send_remote_write_to_node(node: &Node, body: &[u8]) -> Result<()> {
+    send_remote_write_to_address(&node.address, body)
 }
 
-fn write_to_address(address: &str, body: &[u8]) -> Result<()> {
+fn send_remote_write_to_address(address: &str, body: &[u8]) -> Result<()> {
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
@@ -108,7 +108,7 @@ fn write_to_address(address: &str, body: &[u8]) -> Result<()> {
 }
 
 /// Returns the series of a query result, sorted and with `__region__` renamed to `region`.
-fn normalized_series(data: &Value) -> Result<Vec<String>> {
+fn normalize_query_result_for_comparison(data: &Value) -> Result<Vec<String>> {
     let result = data["result"].as_array().context("result")?;
     let mut normalized: Vec<String> =
         result.iter().map(|series| series.to_string().replace("\"__region__\"", "\"region\"")).collect();
@@ -174,7 +174,7 @@ fn build_silence_json(pairs: &[(&str, &str)]) -> Value {
 }
 
 /// Returns the value of a series on the node's `/metrics`.
-fn metric_value(node: &Node, series: &str) -> Result<f64> {
+fn scrape_node_metric_value(node: &Node, series: &str) -> Result<f64> {
     let text = node.http_get("/metrics")?.1;
     Ok(text
         .lines()
@@ -190,14 +190,14 @@ fn instant_query_path(expression: &str) -> String {
 
 /// Fails unless `frontend` returns the same results as `reference`, a single store of all series
 /// with a `region` label.
-fn ensure_same_results(reference: &Node, frontend: &Node, now: i64) -> Result<()> {
+fn ensure_frontend_results_match_reference(reference: &Node, frontend: &Node, now: i64) -> Result<()> {
     let path =
         |expression: &str| format!("/api/v1/query?query={}&time={}", percent_encode(expression), now / 1_000);
     for expression in EXPRESSIONS {
         let stored =
-            normalized_series(&reference.get_api_data(&path(&expression.replace("REGION", "region")))?)?;
+            normalize_query_result_for_comparison(&reference.get_api_data(&path(&expression.replace("REGION", "region")))?)?;
         let data = frontend.get_api_data(&path(&expression.replace("REGION", "__region__")))?;
-        ensure!(stored == normalized_series(&data)?, "{expression}: {stored:#?}\n!=\n{data:#}");
+        ensure!(stored == normalize_query_result_for_comparison(&data)?, "{expression}: {stored:#?}\n!=\n{data:#}");
         let expect_empty = expression.contains("nowhere");
         ensure!(
             stored.is_empty() == expect_empty,
@@ -208,7 +208,7 @@ fn ensure_same_results(reference: &Node, frontend: &Node, now: i64) -> Result<()
 }
 
 #[test]
-fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
+fn query_over_three_regions_matches_a_single_store_with_all_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let now = SystemClock::new().now_ms();
     let start_node = |name: &str| start_single_node(dir.path(), name);
@@ -219,8 +219,8 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     let flags = ["--cluster.replication-factor=1", "--cluster.shards=6"];
     let (ap, _) = three_nodes::start_cluster(dir.path(), &flags)?;
     for (node, region) in [&ap[1], &eu, &us].into_iter().zip(REGIONS) {
-        write_to_node(node, &region_write_body(region, false, now, 0.1))?;
-        write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
+        send_remote_write_to_node(node, &build_remote_write_body_for_region(region, false, now, 0.1))?;
+        send_remote_write_to_node(&reference, &build_remote_write_body_for_region(region, true, now, 0.1))?;
     }
 
     let config = write_frontend_config(
@@ -240,7 +240,7 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
             now / 1_000
         )
     };
-    ensure_same_results(&reference, &frontend, now)?;
+    ensure_frontend_results_match_reference(&reference, &frontend, now)?;
     // The aggregation is pushed down: regions send aggregated groups, not raw series.
     let data = frontend.get_api_data(&path("sum by (job) (rate(req_total[1m]))", ""))?;
     let stats = &data["stats"]["isobar"];
@@ -294,7 +294,7 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
 
 #[test]
 fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
-    let binaries = debian_prometheus().and_then(|prometheus_binary| {
+    let binaries = debian_prometheus_server_path().and_then(|prometheus_binary| {
         Ok((prometheus_binary, debian_package_binary("victoria-metrics", "victoria-metrics")?))
     });
     if !has_test_prerequisites("peers", binaries.as_ref().err().cloned()) {
@@ -322,11 +322,11 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     let now = SystemClock::new().now_ms() - 120_000;
     for (store, region) in [&isobar.address, &prometheus_address, &victoria_address].into_iter().zip(REGIONS)
     {
-        let body = region_write_body(region, false, now, 1.0);
+        let body = build_remote_write_body_for_region(region, false, now, 1.0);
         reference.poll_until_some(TIMEOUT, "the store accepts samples", |_| {
-            write_to_address(store, &body).map(Some)
+            send_remote_write_to_address(store, &body).map(Some)
         })?;
-        write_to_node(&reference, &region_write_body(region, true, now, 1.0))?;
+        send_remote_write_to_node(&reference, &build_remote_write_body_for_region(region, true, now, 1.0))?;
     }
 
     let config = write_frontend_config(
@@ -344,7 +344,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     frontend.poll_until_some(TIMEOUT, "the samples are visible in VictoriaMetrics", |frontend| {
         Ok((frontend.get_api_data(&count_path)?["result"][0]["value"][1] == "60").then_some(()))
     })?;
-    ensure_same_results(&reference, &frontend, now)?;
+    ensure_frontend_results_match_reference(&reference, &frontend, now)?;
 
     let params = format!("match[]=mem&start={}&end={}", now / 1_000 - 300, now / 1_000);
     for (path, expected) in [
@@ -358,7 +358,8 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     let series = frontend.get_api_data(&format!("/api/v1/series?{params}"))?;
     ensure!(series.as_array().is_some_and(|all| all.len() == 60), "{series}");
 
-    // An endpoint that a store does not implement causes no warning or error.
+    // An API endpoint that a region's third-party store (Prometheus or VictoriaMetrics) does not
+    // implement causes no warning or error.
     for path in ["rules", "alerts", "targets", "scrape_pools", "federation/status"] {
         let (status, body) = frontend.http_get(&format!("/api/v1/{path}"))?;
         ensure!(
@@ -367,7 +368,8 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
         );
     }
 
-    // Other tenants cannot read a store that has no tenancy, through any endpoint.
+    // A region without multi-tenancy cannot be read by another tenant of the frontend, through any
+    // API endpoint.
     let shared = Node::start(&dir.path().join("shared"), &[&config, "--tenancy.enabled"])?;
     let selector = percent_encode("mem{__region__='eu'}");
     for path in [

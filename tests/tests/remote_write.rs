@@ -16,9 +16,9 @@ use serde_json::json;
 use tests::cluster::{Cluster, Options};
 use tests::has_test_prerequisites;
 use tests::node::Node;
-use tests::peer::{ChildGuard, debian_prometheus};
+use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::remote_write::{
-    ProtoWriter, Series, Version, WriteResponse, encode_v1, encode_v2, send_write_request,
+    ProtoWriter, Series, Version, WriteResponse, encode_remote_write_v1, encode_remote_write_v2, send_write_request,
 };
 
 /// The maximum growth of resident memory that the bad requests may leave behind.
@@ -36,7 +36,7 @@ fn node_time_ms(node: &Node) -> Result<i64> {
         as i64)
 }
 
-fn exponential_histogram() -> Histogram {
+fn example_exponential_histogram() -> Histogram {
     Histogram {
         integer: true,
         schema: 1,
@@ -52,7 +52,7 @@ fn exponential_histogram() -> Histogram {
     }
 }
 
-fn custom_buckets_histogram() -> Histogram {
+fn example_custom_bucket_histogram() -> Histogram {
     Histogram {
         integer: true,
         schema: CUSTOM_BUCKETS_SCHEMA,
@@ -65,7 +65,7 @@ fn custom_buckets_histogram() -> Histogram {
     }
 }
 
-fn gauge_histogram() -> Histogram {
+fn example_gauge_histogram() -> Histogram {
     Histogram {
         integer: false,
         reset_hint: ResetHint::Gauge,
@@ -78,7 +78,7 @@ fn gauge_histogram() -> Histogram {
 }
 
 /// Returns a copy of the histogram `h` with five more observations.
-fn incremented_histogram(h: &Histogram) -> Histogram {
+fn histogram_with_five_more_observations(h: &Histogram) -> Histogram {
     let mut next = h.clone();
     next.positive_buckets[1] += 5.0;
     next.count += 5.0;
@@ -86,7 +86,7 @@ fn incremented_histogram(h: &Histogram) -> Histogram {
     next
 }
 
-fn series_of_every_kind(base: i64) -> Vec<Series> {
+fn example_series_of_every_sample_type(base: i64) -> Vec<Series> {
     let mut floats =
         Series::from_labels(&[("__name__", "requests_total"), ("job", "kinds"), ("instance", "a")])
             .with_exemplar(base - 30_000, 0.25, &[("trace_id", "one")])
@@ -97,27 +97,27 @@ fn series_of_every_kind(base: i64) -> Vec<Series> {
     let two_histograms = |name: &str, h: Histogram| {
         Series::from_labels(&[("__name__", name), ("job", "kinds"), ("instance", "a")])
             .with_histogram(base - 30_000, h.clone())
-            .with_histogram(base, incremented_histogram(&h))
+            .with_histogram(base, histogram_with_five_more_observations(&h))
     };
 
     let mut all_series = vec![
         floats,
-        two_histograms("exponential", exponential_histogram()),
-        two_histograms("custom", custom_buckets_histogram()),
+        two_histograms("exponential", example_exponential_histogram()),
+        two_histograms("custom", example_custom_bucket_histogram()),
     ];
     all_series.push(
         Series::from_labels(&[("__name__", "gauge_histogram"), ("job", "kinds"), ("instance", "a")])
-            .with_histogram(base, gauge_histogram()),
+            .with_histogram(base, example_gauge_histogram()),
     );
     all_series.push(
         Series::from_labels(&[("__name__", "ended"), ("job", "kinds"), ("instance", "a")])
-            .with_histogram(base - 30_000, exponential_histogram())
+            .with_histogram(base - 30_000, example_exponential_histogram())
             .with_histogram(base, Histogram::stale_marker()),
     );
     all_series
 }
 
-/// Checks with queries that all data of [`series_of_every_kind`] is stored.
+/// Checks with queries that all data of [`example_series_of_every_sample_type`] is stored.
 fn check_every_sample_kind_is_stored(node: &Node, base: i64) -> Result<()> {
     let eval_time = Some(base as f64 / 1000.0);
     for (expression, expected) in [
@@ -152,8 +152,8 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
     for version in [Version::V1, Version::V2] {
         let (dir, node) = start_node()?;
         let base = node_time_ms(&node)?;
-        let series = series_of_every_kind(base);
-        let body = if version == Version::V2 { encode_v2(&series) } else { encode_v1(&series) };
+        let series = example_series_of_every_sample_type(base);
+        let body = if version == Version::V2 { encode_remote_write_v2(&series) } else { encode_remote_write_v1(&series) };
 
         for _ in 0..2 {
             // Send the request twice. The second time it has only duplicate samples, and must
@@ -175,14 +175,14 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
 
         // A different value at the same timestamp is rejected, and the rest of the request is
         // stored.
-        let mut conflicting = series_of_every_kind(base)[1].clone();
-        conflicting.histograms[0].1 = gauge_histogram().into();
+        let mut conflicting = example_series_of_every_sample_type(base)[1].clone();
+        conflicting.histograms[0].1 = example_gauge_histogram().into();
         conflicting.histograms.push((
             base + 1_000,
-            incremented_histogram(&incremented_histogram(&exponential_histogram())).into(),
+            histogram_with_five_more_observations(&histogram_with_five_more_observations(&example_exponential_histogram())).into(),
             0,
         ));
-        let body = if version == Version::V2 { encode_v2(&[conflicting]) } else { encode_v1(&[conflicting]) };
+        let body = if version == Version::V2 { encode_remote_write_v2(&[conflicting]) } else { encode_remote_write_v1(&[conflicting]) };
         let response = send_write_request(&mut node.client(), version, None, &body)?;
         ensure!(response.status == 400 && response.text.contains("1 duplicate_timestamp"), "{response:?}");
         ensure!(response.written.is_none_or(|written| written == [0, 2, 0]), "{response:?}");
@@ -217,7 +217,7 @@ fn series_with_test_case_label(case: &str, name: &str) -> Series {
 }
 
 fn modified_exponential_histogram(change: impl FnOnce(&mut Histogram)) -> Histogram {
-    let mut h = exponential_histogram();
+    let mut h = example_exponential_histogram();
     change(&mut h);
     h
 }
@@ -257,7 +257,7 @@ fn encode_unvalidated_v1_request(pairs: &[(&[u8], &[u8])], timestamp: i64) -> Ve
 }
 
 #[allow(clippy::too_many_lines, reason = "a table")]
-fn bad_request_cases(now: i64) -> Vec<Case> {
+fn invalid_remote_write_request_cases(now: i64) -> Vec<Case> {
     let case = |name, version, body, status, text| Case {
         name,
         version,
@@ -275,7 +275,7 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
             series_with_test_case_label(label, "good").with_float(now, 1.0),
             series_with_test_case_label(label, "bad").with_histogram(now, bad),
         ];
-        (encode_v2(&series), encode_v1(&series))
+        (encode_remote_write_v2(&series), encode_remote_write_v1(&series))
     };
 
     let mut cases = Vec::new();
@@ -459,7 +459,7 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         ..case(
             "empty series",
             v2,
-            encode_v2(&[series_with_test_case_label("empty series", "good").with_float(now, 1.0), empty]),
+            encode_remote_write_v2(&[series_with_test_case_label("empty series", "good").with_float(now, 1.0), empty]),
             400,
             "must contain at least one sample or histogram",
         )
@@ -472,7 +472,7 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     cases.push(Case {
         written: [2, 0, 0],
         stored: &[("same", 2.0)],
-        ..case("twice", v2, encode_v2(&[twice]), 400, "1 duplicate_timestamp")
+        ..case("twice", v2, encode_remote_write_v2(&[twice]), 400, "1 duplicate_timestamp")
     });
 
     let mixed = series_with_test_case_label("exemplars", "e")
@@ -483,14 +483,14 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     cases.push(Case {
         written: [1, 0, 1],
         stored: &[("e", 1.0)],
-        ..case("exemplars", v2, encode_v2(&[mixed]), 400, "out_of_order_exemplar")
+        ..case("exemplars", v2, encode_remote_write_v2(&[mixed]), 400, "out_of_order_exemplar")
     });
 
     cases
 }
 
 /// Returns series with unusual but valid values and labels.
-fn unusual_valid_series(now: i64) -> Vec<Series> {
+fn valid_series_with_edge_case_values_and_labels(now: i64) -> Vec<Series> {
     let values =
         [f64::NAN, f64::from_bits(0x7ff8_0000_0000_1234), f64::INFINITY, f64::NEG_INFINITY, -0.0, 5e-324];
     let mut all_series: Vec<Series> = values
@@ -514,22 +514,22 @@ fn unusual_valid_series(now: i64) -> Vec<Series> {
     all_series
 }
 
-fn send_valid_request(client: &mut Client, number: usize, now: i64) -> Result<WriteResponse> {
-    let body = encode_v2(&[
+fn send_valid_remote_write_request(client: &mut Client, number: usize, now: i64) -> Result<WriteResponse> {
+    let body = encode_remote_write_v2(&[
         series_with_test_case_label("good", "good").with_float(now + number as i64, number as f64)
     ]);
     send_write_request(client, Version::V2, None, &body)
 }
 
 #[test]
-fn bad_requests_do_not_affect_other_requests() -> Result<()> {
+fn invalid_remote_write_requests_do_not_affect_other_requests() -> Result<()> {
     let (_dir, node) = start_node()?;
     let now = node_time_ms(&node)?;
     let mut client = node.client();
-    ensure!(send_valid_request(&mut client, 0, now)?.status == 204);
+    ensure!(send_valid_remote_write_request(&mut client, 0, now)?.status == 204);
     let before = node.memory_kb("VmRSS")?;
 
-    for (number, case) in (1..).zip(bad_request_cases(now)) {
+    for (number, case) in (1..).zip(invalid_remote_write_request_cases(now)) {
         let description = format!("{} ({:?})", case.name, case.version);
         let response =
             send_write_request(&mut client, case.version, None, &case.body).context(description.clone())?;
@@ -550,13 +550,13 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
                 Ok((s["metric"].to_string(), count))
             })
             .collect::<Result<_>>()?;
-        // The expected counts hold for both protocol versions of a case, because both write the
-        // same series.
+        // A test case is sent in both remote write versions. Both write the same samples, so the
+        // expected sample counts are the same after either.
         let counts: Vec<f64> = found.values().copied().collect();
         let expected: Vec<f64> = case.stored.iter().map(|(_, samples)| *samples).collect();
         ensure!(counts == expected, "{description}: {found:?} instead of {:?}", case.stored);
 
-        let next = send_valid_request(&mut client, number, now)?;
+        let next = send_valid_remote_write_request(&mut client, number, now)?;
         ensure!(next.status == 204 && next.written == Some([1, 0, 0]), "after {description}: {next:?}");
     }
 
@@ -564,8 +564,8 @@ fn bad_requests_do_not_affect_other_requests() -> Result<()> {
     ensure!(after < before + MAX_GROWTH_KIB, "{before} KiB before, {after} KiB after");
 
     for version in [Version::V1, Version::V2] {
-        let series = unusual_valid_series(now);
-        let body = if version == Version::V2 { encode_v2(&series) } else { encode_v1(&series) };
+        let series = valid_series_with_edge_case_values_and_labels(now);
+        let body = if version == Version::V2 { encode_remote_write_v2(&series) } else { encode_remote_write_v1(&series) };
         let response = send_write_request(&mut client, version, None, &body)?;
         ensure!(response.status == 204, "{response:?}");
     }
@@ -643,7 +643,7 @@ fn serve_native_histogram_scrape(mut stream: TcpStream, number: u64) -> std::io:
 
 #[test]
 fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
-    let prometheus = debian_prometheus();
+    let prometheus = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -686,11 +686,11 @@ fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
 }
 
 #[test]
-fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
+fn remote_write_rejects_unsupported_content_types_and_encodings() -> Result<()> {
     let (_dir, mut node) = start_node()?;
     let now = node_time_ms(&node)?;
     let mut client = node.client();
-    let body = encode_v2(&[series_with_test_case_label("headers", "x").with_float(now, 1.0)]);
+    let body = encode_remote_write_v2(&[series_with_test_case_label("headers", "x").with_float(now, 1.0)]);
     let compressed = snap::raw::Encoder::new().compress_vec(&body)?;
     let v2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 
@@ -716,8 +716,8 @@ fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
 }
 
 /// Sends `series`, retrying on 503 as senders do.
-fn send_with_retries(node: &Node, version: Version, series: &[Series]) -> Result<WriteResponse> {
-    let body = if version == Version::V2 { encode_v2(series) } else { encode_v1(series) };
+fn send_remote_write_retrying_on_503(node: &Node, version: Version, series: &[Series]) -> Result<WriteResponse> {
+    let body = if version == Version::V2 { encode_remote_write_v2(series) } else { encode_remote_write_v1(series) };
     for _ in 0..20 {
         let response = send_write_request(&mut node.client(), version, None, &body)?;
         if response.status != 503 {
@@ -734,11 +734,11 @@ fn a_backfill_larger_than_the_out_of_order_buffer_is_fully_stored() -> Result<()
     let pod =
         |n: i64| Series::from_labels(&[("__name__", "past"), ("instance", "a"), ("pod", &n.to_string())]);
     let live: Vec<Series> = (0..130).map(|n| pod(n).with_float(now, 0.0)).collect();
-    ensure!(send_with_retries(&node, Version::V1, &live)?.status == 204);
+    ensure!(send_remote_write_retrying_on_503(&node, Version::V1, &live)?.status == 204);
 
     let past =
         |n| (0..10_000).fold(pod(n), |series, k| series.with_float(now - (10_000 - k) * 1_000, k as f64));
-    let response = send_with_retries(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
+    let response = send_remote_write_retrying_on_503(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
     ensure!(response.status == 204, "{response:?}");
     ensure!(node.query_value("sum(count_over_time(past[1d]))", Some(now as f64 / 1e3))? == Some(1_300_130.0));
     ensure!(
@@ -774,7 +774,7 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
         |k: i64| (0..6_400).map(move |n| series(n % 100, n / 100).with_float(now - (49 - k) * 15_000, 1.0));
     let large: Vec<Series> = (0..50).flat_map(scrape).collect();
     for (index, version) in [(0, Version::V1), (1, Version::V2)] {
-        let response = send_with_retries(cluster.running_node(index)?, version, &large)?;
+        let response = send_remote_write_retrying_on_503(cluster.running_node(index)?, version, &large)?;
         ensure!(response.status == 204 && response.written.is_none_or(|n| n[0] == 320_000), "{response:?}");
     }
 
@@ -793,7 +793,7 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
         [("out_of_order_time_window: 0s", 400), ("out_of_order_time_window: 10s", 400), ("", 204)]
     {
         configure(&cluster, tsdb)?;
-        let response = send_with_retries(cluster.running_node(1)?, Version::V1, &out_of_order)?;
+        let response = send_remote_write_retrying_on_503(cluster.running_node(1)?, Version::V1, &out_of_order)?;
         ensure!(response.status == status, "{tsdb}: {response:?}");
     }
 

@@ -84,7 +84,7 @@ fn write_until_requests_acknowledged(writer: &mut Writer, address: &str, count: 
     anyhow::bail!("{} of {target} rounds acknowledged", writer.acked_write_count())
 }
 
-fn wait_for_blocking_reason(node: &mut Node, text: &str) -> Result<()> {
+fn wait_for_not_ready_reason(node: &mut Node, text: &str) -> Result<()> {
     node.poll_until_some(CLUSTER_TIMEOUT, &format!("the status contains {text:?}"), |node| {
         let status = fetch_status(node)?;
         Ok(status["waitsFor"].as_str().is_some_and(|reason| reason.contains(text)).then_some(()))
@@ -120,7 +120,7 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
 
     let mut b = sites[1].spawn_node(&[])?;
     let mut c = sites[2].spawn_node(&[])?;
-    wait_for_blocking_reason(&mut b, "was copied")?;
+    wait_for_not_ready_reason(&mut b, "was copied")?;
     let (ready, _) = b.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
     ensure!(!c.is_running()? || c.http_get("/-/ready")?.0 == 503, "one node of three must not be ready");
@@ -162,7 +162,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     // A node that starts with an empty data directory counts as a different node with the same
     // name, until an operator declares the original node lost.
     let mut b = sites[1].spawn_node(&[])?;
-    wait_for_blocking_reason(&mut b, "a node named \"b\" already exists")?;
+    wait_for_not_ready_reason(&mut b, "a node named \"b\" already exists")?;
     run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
@@ -183,7 +183,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
         join: sites[0].peer_address.clone(),
     };
     let mut old_node = old_node.spawn_node(&[])?;
-    wait_for_blocking_reason(&mut old_node, "permanently")?;
+    wait_for_not_ready_reason(&mut old_node, "permanently")?;
     ensure!(old_node.http_get("/-/ready")?.0 == 503, "the replaced node is not ready");
     old_node.kill()?;
 
@@ -236,7 +236,7 @@ fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
 
     run_cluster_command(&nodes[0], &["remove", "d"])?;
     d.wait_for_log("no longer participates in its cluster")?;
-    wait_for_blocking_reason(&mut d, "permanently")?;
+    wait_for_not_ready_reason(&mut d, "permanently")?;
     ensure!(d.http_get("/-/ready")?.0 == 503, "the removed node is not ready");
     ensure!(d.http_get("/api/v1/query?query=up")?.0 == 503, "the removed node rejects queries");
     ensure!(

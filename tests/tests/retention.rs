@@ -10,7 +10,7 @@ use serde_json::Value;
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::{LaunchOptions, Node};
-use tests::remote_write::{Series, Version, WriteResponse, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, WriteResponse, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
 const DAY: i64 = 86_400_000;
@@ -24,7 +24,7 @@ fn now_ms() -> i64 {
 
 /// Writes a sample of `m` at each of `times` for each of `instances` series. The values do not
 /// compress.
-fn write_samples(node: &Node, instances: u64, times: &[i64]) -> Result<WriteResponse> {
+fn write_incompressible_samples(node: &Node, instances: u64, times: &[i64]) -> Result<WriteResponse> {
     let mut state = 7u64;
     let mut all_series = Vec::new();
     for instance in 0..instances {
@@ -36,7 +36,7 @@ fn write_samples(node: &Node, instances: u64, times: &[i64]) -> Result<WriteResp
         }
         all_series.push(series);
     }
-    send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&all_series))
+    send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&all_series))
 }
 
 /// Flushes all written samples to disk, because retention finds days by their files.
@@ -48,7 +48,7 @@ fn flush_to_disk(node: &Node) -> Result<()> {
 }
 
 /// Returns the number of samples of `m` in the last `days` days.
-fn count_samples(node: &Node, days: i64) -> Result<Option<f64>> {
+fn count_samples_in_last_days(node: &Node, days: i64) -> Result<Option<f64>> {
     node.query_value(&format!("sum(count_over_time(m[{days}d]))"), Some(now_ms() as f64 / 1e3))
 }
 
@@ -70,30 +70,30 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     let options = clocks.launch_options(0);
     let node = start_ready_node(&data, &FLAGS, &options)?;
     let base = now_ms();
-    ensure!(write_samples(&node, 1, &Vec::from_iter((0..14).map(|day| base - day * DAY)))?.status == 204);
+    ensure!(write_incompressible_samples(&node, 1, &Vec::from_iter((0..14).map(|day| base - day * DAY)))?.status == 204);
     ensure!(node.stop()?.0.success());
 
     // The node starts with its clock 40 days ahead, and stores a sample with that time.
     clocks.set_clock(0, "+3456000")?;
     let mut node = start_ready_node(&data, &FLAGS, &options)?;
-    ensure!(write_samples(&node, 1, &[base + 40 * DAY])?.status == 204);
+    ensure!(write_incompressible_samples(&node, 1, &[base + 40 * DAY])?.status == 204);
     flush_to_disk(&node)?;
     let log_line = node.wait_for_log("the clocks are")?;
     ensure!(log_line.contains("days of samples"), "{log_line}");
-    ensure!(write_samples(&node, 1, &[base + 1])?.status == 204, "rejected while the clock is ahead");
-    ensure!(count_samples(&node, 20)? == Some(15.0));
+    ensure!(write_incompressible_samples(&node, 1, &[base + 1])?.status == 204, "rejected while the clock is ahead");
+    ensure!(count_samples_in_last_days(&node, 20)? == Some(15.0));
 
     clocks.set_clock(0, "+0")?;
-    ensure!(write_samples(&node, 1, &[base + 2])?.status == 204, "rejected after the clock was corrected");
+    ensure!(write_incompressible_samples(&node, 1, &[base + 2])?.status == 204, "rejected after the clock was corrected");
     node.wait_for_log("no deletion is pending any more")?;
-    ensure!(count_samples(&node, 20)? == Some(16.0));
-    let old = write_samples(&node, 1, &[base - 16 * DAY])?;
+    ensure!(count_samples_in_last_days(&node, 20)? == Some(16.0));
+    let old = write_incompressible_samples(&node, 1, &[base - 16 * DAY])?;
     ensure!(old.status == 400 && old.text.contains("older than the retention floor"), "{old:?}");
     ensure!(node.stop()?.0.success());
 
     let node = start_ready_node(&data, &FLAGS, &options)?;
-    ensure!(write_samples(&node, 1, &[base + 3])?.status == 204);
-    ensure!(count_samples(&node, 20)? == Some(17.0));
+    ensure!(write_incompressible_samples(&node, 1, &[base + 3])?.status == 204);
+    ensure!(count_samples_in_last_days(&node, 20)? == Some(17.0));
     Ok(())
 }
 
@@ -104,7 +104,7 @@ fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed(
     let base = now_ms();
     let node = Node::start(&data, &[&FLAGS[..], &["--storage.tsdb.retention.time=1y"]].concat())?;
     ensure!(
-        write_samples(&node, 1, &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY)))?.status == 204
+        write_incompressible_samples(&node, 1, &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY)))?.status == 204
     );
     ensure!(node.stop()?.0.success());
 
@@ -121,16 +121,16 @@ fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed(
         node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "1y",
         "a pending retention is not in effect"
     );
-    ensure!(count_samples(&node, 400)? == Some(30.0));
+    ensure!(count_samples_in_last_days(&node, 400)? == Some(30.0));
 
     run_cluster_command(&node, &["settings", "retention=1y"])?;
     node.wait_for_log("no deletion is pending any more")?;
-    ensure!(count_samples(&node, 400)? == Some(30.0));
+    ensure!(count_samples_in_last_days(&node, 400)? == Some(30.0));
 
     // Shorten the retention again, now with a delay of one second so that the deletion takes place.
     run_cluster_command(&node, &["settings", "retention=35d", "retention-delay=1s"])?;
     node.poll_until_some(TIMEOUT, "data older than 35 days is deleted", |node| {
-        Ok((count_samples(node, 400)? == Some(4.0)).then_some(()))
+        Ok((count_samples_in_last_days(node, 400)? == Some(4.0)).then_some(()))
     })?;
     ensure!(node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "5w");
     Ok(())
@@ -148,23 +148,23 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     // Write about 1 MB of samples for each of six days.
     for day in (0..6).rev() {
         let times = Vec::from_iter((0..500).map(|step| base - day * DAY - step * 1_000));
-        let response = write_samples(&node, 200, &times)?;
+        let response = write_incompressible_samples(&node, 200, &times)?;
         ensure!(response.status == 204, "{response:?}");
     }
     flush_to_disk(&node)?;
 
     node.poll_until_some(TIMEOUT, "the oldest days are deleted", |node| {
-        Ok(count_samples(node, 10)?.is_some_and(|left| left < 4.0 * 100_000.0).then_some(()))
+        Ok(count_samples_in_last_days(node, 10)?.is_some_and(|left| left < 4.0 * 100_000.0).then_some(()))
     })?;
-    ensure!(count_samples(&node, 1)? >= Some(100_000.0), "today is kept");
-    ensure!(count_samples(&node, 2)? >= Some(200_000.0), "no more is deleted than necessary");
+    ensure!(count_samples_in_last_days(&node, 1)? >= Some(100_000.0), "today is kept");
+    ensure!(count_samples_in_last_days(&node, 2)? >= Some(200_000.0), "no more is deleted than necessary");
     ensure!(node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "3MiB");
     Ok(())
 }
 
 /// Returns the lag of each replica whose state is `state`, with the highest applied index of its
 /// shard.
-fn replica_lags(status: &Value, state: &str) -> Vec<(u64, u64)> {
+fn replica_lags_from_cluster_status(status: &Value, state: &str) -> Vec<(u64, u64)> {
     let mut found = Vec::new();
     for shard in status["shards"].as_array().into_iter().flatten() {
         let replicas = || shard["replicas"].as_array().into_iter().flatten();
@@ -189,16 +189,16 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
 
     let base = now_ms();
     ensure!(
-        write_samples(&nodes[0], 6, &Vec::from_iter((0..10).map(|tens| base - tens * 10 * DAY)))?.status
+        write_incompressible_samples(&nodes[0], 6, &Vec::from_iter((0..10).map(|tens| base - tens * 10 * DAY)))?.status
             == 204
     );
     for _ in 0..30 {
-        ensure!(write_samples(&nodes[0], 6, &[now_ms()])?.status == 204);
+        ensure!(write_incompressible_samples(&nodes[0], 6, &[now_ms()])?.status == 204);
     }
     // Poll the status, because the other nodes learn a replica's log position only when they query
     // it.
     nodes[0].poll_until_some(TIMEOUT, "no follower lags", |node| {
-        Ok(replica_lags(&fetch_status(node)?, "follower").iter().all(|(lag, _)| *lag == 0).then_some(()))
+        Ok(replica_lags_from_cluster_status(&fetch_status(node)?, "follower").iter().all(|(lag, _)| *lag == 0).then_some(()))
     })?;
 
     nodes.pop().map_or(Ok(()), Node::kill)?;
@@ -206,10 +206,10 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
         TIMEOUT,
         "the dead member's lag counts missing entries, not the whole log",
         |node| {
-            if write_samples(node, 6, &[now_ms()])?.status != 204 {
+            if write_incompressible_samples(node, 6, &[now_ms()])?.status != 204 {
                 return Ok(None);
             }
-            let dead = replica_lags(&fetch_status(node)?, "unknown");
+            let dead = replica_lags_from_cluster_status(&fetch_status(node)?, "unknown");
             let is_lag_plausible =
                 dead.iter().all(|(lag, applied)| *lag < applied / 2) && dead.iter().any(|(lag, _)| *lag > 0);
             Ok((dead.len() == 3 && is_lag_plausible).then_some(()))

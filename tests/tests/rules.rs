@@ -4,12 +4,12 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use tests::node::binary_path;
-use tests::receivers::threshold_rules;
+use tests::receivers::rule_file_with_threshold_alert;
 
 #[test]
 fn check_rules_and_test_rules_commands_report_their_results() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    std::fs::write(dir.path().join("rules.yml"), threshold_rules(41))?;
+    std::fs::write(dir.path().join("rules.yml"), rule_file_with_threshold_alert(41))?;
     let tests = "
 rule_files: [rules.yml]
 evaluation_interval: 1m

@@ -32,7 +32,7 @@ fn build_rule_file_yaml() -> String {
     format!("groups:\n{}", groups.collect::<String>())
 }
 
-fn write_config(dir: &Path, alertmanager: &str, dropped_alertmanager: &str) -> Result<String> {
+fn write_rules_and_alerting_config(dir: &Path, alertmanager: &str, dropped_alertmanager: &str) -> Result<String> {
     std::fs::write(dir.join("rules.yml"), build_rule_file_yaml())?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
@@ -85,7 +85,7 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     let external = Receivers::start()?;
     let dropped = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let config = write_config(dir.path(), &external.address, &dropped.address)?;
+    let config = write_rules_and_alerting_config(dir.path(), &external.address, &dropped.address)?;
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
 
     let (first, others) = nodes.split_at_mut(1);
@@ -111,8 +111,8 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
         let alerts = node.get_api_data("/api/v1/alerts")?;
         Ok((alerts["alerts"].as_array().context("alerts")?.len() == GROUPS).then_some(()))
     })?;
-    // The node that takes over a rule group restores its state from the series that the rules
-    // wrote. On the very first start, writing begins with the third evaluation.
+    // Wait for `ALERTS_FOR_STATE`, from which a node that takes over a rule group restores its
+    // alerts. After a cluster's first start, rules write it only from their third evaluation.
     nodes[0].poll_until_some(TIMEOUT, "the activation times of the alerts are stored", |node| {
         Ok(node.query_value("count(ALERTS_FOR_STATE)", None)?.filter(|count| *count == GROUPS as f64))
     })?;

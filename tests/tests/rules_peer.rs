@@ -12,7 +12,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::Node;
-use tests::oracle::{SeriesToSend, encode_write_request};
+use tests::oracle::{SeriesToSend, encode_remote_write_v1_request};
 use tests::peer::start_prometheus;
 use tests::receivers::Receivers;
 
@@ -48,7 +48,7 @@ groups:
   - {record: both, expr: 'x * on (job) x'}
 "#;
 
-fn write_config(dir: &Path, alertmanager: &str) -> Result<()> {
+fn write_prometheus_config_and_rules(dir: &Path, alertmanager: &str) -> Result<()> {
     std::fs::write(dir.join("rules.yml"), RULES)?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
@@ -98,7 +98,7 @@ fn fetch_rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
 }
 
 /// Removes the fields of a rules response that depend on the time or on file paths.
-fn remove_volatile_fields(value: &mut Value) {
+fn normalize_rules_api_response(value: &mut Value) {
     match value {
         Value::Object(map) => {
             for key in ["evaluationTime", "lastEvaluation", "activeAt", "file"] {
@@ -108,13 +108,13 @@ fn remove_volatile_fields(value: &mut Value) {
             if let Some(Value::String(error)) = map.get_mut("lastError") {
                 error.truncate(error.find('[').unwrap_or(error.len()));
             }
-            map.values_mut().for_each(remove_volatile_fields);
+            map.values_mut().for_each(normalize_rules_api_response);
             // Prometheus lists alerts in an unspecified order.
             if let Some(Value::Array(alerts)) = map.get_mut("alerts") {
                 alerts.sort_by_key(Value::to_string);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_volatile_fields),
+        Value::Array(items) => items.iter_mut().for_each(normalize_rules_api_response),
         _ => {}
     }
 }
@@ -159,7 +159,7 @@ fn received_alerts(receivers: &Receivers) -> BTreeSet<String> {
 
 #[test]
 fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
-    let binary = match tests::peer::debian_prometheus() {
+    let binary = match tests::peer::debian_prometheus_server_path() {
         Ok(binary) => binary,
         Err(reason) => {
             has_test_prerequisites("peers", Some(reason));
@@ -173,12 +173,12 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     let theirs = dir.path().join("theirs");
     let (process, prometheus_address) =
         start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
-    write_config(&theirs, &their_alerts.address)?;
-    write_config(dir.path(), &our_alerts.address)?;
+    write_prometheus_config_and_rules(&theirs, &their_alerts.address)?;
+    write_prometheus_config_and_rules(dir.path(), &our_alerts.address)?;
     let file = format!("--config.file={}", dir.path().join("prometheus.yml").display());
     let mut node = Node::start(&dir.path().join("data"), &[&file])?;
 
-    let body = encode_write_request(input_series(SystemClock::new().now_ms()));
+    let body = encode_remote_write_v1_request(input_series(SystemClock::new().now_ms()));
     for address in [&prometheus_address, &node.address] {
         let headers = [
             ("Content-Type", "application/x-protobuf"),
@@ -200,8 +200,8 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
 
         let mut theirs = get_api_data(&prometheus_address, "/api/v1/rules")?;
         let mut ours = get_api_data(&node.address, "/api/v1/rules")?;
-        remove_volatile_fields(&mut theirs);
-        remove_volatile_fields(&mut ours);
+        normalize_rules_api_response(&mut theirs);
+        normalize_rules_api_response(&mut ours);
         let mut found = Vec::new();
         collect_differences("", &theirs, &ours, &mut found);
         ensure!(found.is_empty(), "{}", found.join("\n"));

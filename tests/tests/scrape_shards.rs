@@ -35,7 +35,7 @@ fn target_group_yaml(stubs: &Stubs, name: &str) -> String {
 }
 
 /// Writes the configuration that all nodes share, and returns the flag for it.
-fn write_config(dir: &Path, stubs: &Stubs) -> Result<String> {
+fn write_shared_scrape_config(dir: &Path, stubs: &Stubs) -> Result<String> {
     let mut static_groups = String::new();
     for n in 0..STATIC_TARGETS {
         writeln!(static_groups, "  - {}", target_group_yaml(stubs, &format!("t{n}")))?;
@@ -60,7 +60,7 @@ scrape_configs:
 
 /// Returns how many targets each node scrapes, as reported by `node`. Returns `None` until all
 /// `count` targets are up.
-fn targets_per_node(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> {
+fn fetch_scrape_target_counts_per_node(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> {
     let targets = node.get_api_data("/api/v1/targets?state=active")?;
     let targets = targets["activeTargets"].as_array().context("targets")?;
     let mut shares = BTreeMap::new();
@@ -78,7 +78,7 @@ fn wait_for_balanced_targets(
     count: usize,
 ) -> Result<BTreeMap<String, usize>> {
     node.poll_until_some(TIMEOUT, &format!("{nodes:?} share {count} targets"), |node| {
-        let Some(shares) = targets_per_node(node, count)? else { return Ok(None) };
+        let Some(shares) = fetch_scrape_target_counts_per_node(node, count)? else { return Ok(None) };
         let max_share = count * 115 / 100 / nodes.len() + 1;
         ensure!(shares.keys().eq(nodes) && shares.values().all(|share| *share <= max_share), "{shares:?}");
         Ok(Some(shares))
@@ -152,7 +152,7 @@ fn find_scrape_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usi
 }
 
 /// Returns the value of a metric without labels on the node's `/metrics`.
-fn metric_value(node: &Node, name: &str) -> Result<f64> {
+fn read_value_from_metrics_endpoint(node: &Node, name: &str) -> Result<f64> {
     let (_, text) = node.http_get("/metrics")?;
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(line.with_context(|| format!("no {name}"))?.parse()?)
@@ -187,7 +187,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let stubs = Stubs::start()?;
     let clock = SystemClock::new();
     let dir = tempfile::tempdir()?;
-    let config = write_config(dir.path(), &stubs)?;
+    let config = write_shared_scrape_config(dir.path(), &stubs)?;
     let (mut nodes, peer) = three_nodes::start_cluster(dir.path(), &[&config])?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
@@ -201,7 +201,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         node.poll_until_some(TIMEOUT, "every node shows all targets", |node| {
             let text = run_cluster_command(node, &["targets"])?;
             ensure!(text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"), "{text}");
-            targets_per_node(node, total_targets)
+            fetch_scrape_target_counts_per_node(node, total_targets)
         })?;
     }
 
@@ -218,7 +218,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let pid = frozen_node.pid();
     nodes.insert(1, frozen_node);
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
-    let fenced = metric_value(&nodes[1], "isobar_scrape_fenced_total")?;
+    let fenced = read_value_from_metrics_endpoint(&nodes[1], "isobar_scrape_fenced_total")?;
     let scrapes_after_resume = stubs
         .recorded_scrapes()
         .iter()
@@ -253,7 +253,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     )?;
 
     // A fourth node joins.
-    let (mut fourth, _) = three_nodes::spawn_node(dir.path(), "d", Some(&peer), &[&config])?;
+    let (mut fourth, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "d", Some(&peer), &[&config])?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
@@ -306,11 +306,11 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
 fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
     let dir = tempfile::tempdir()?;
-    let config = write_config(dir.path(), &stubs)?;
+    let config = write_shared_scrape_config(dir.path(), &stubs)?;
     let (mut stores, peer) = three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
     let start_scraper = |name: &str| -> Result<Node> {
         let (mut node, _) =
-            three_nodes::spawn_node(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
         node.wait_until_ready()?;
         Ok(node)
     };
@@ -399,7 +399,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     let first_pids = discovering_pids(0);
     ensure!(first_pids.len() == 1, "{first_pids:?} have queried the API server");
     for node in &mut nodes {
-        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| targets_per_node(node, PODS))?;
+        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| fetch_scrape_target_counts_per_node(node, PODS))?;
         let targets = node.get_api_data("/api/v1/targets")?;
         ensure!(targets["droppedTargetCounts"]["pods"] == 1, "{}", targets["droppedTargetCounts"]);
         ensure!(targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x");

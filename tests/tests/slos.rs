@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 use tests::mock_kubernetes::MockKubernetes;
 use tests::node::{Node, binary_path};
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// The number of 30-second scrapes in one hour.
 const SCRAPES_PER_HOUR: i64 = 120;
 const BUDGET_REMAINING: &str = "slo:period_error_budget_remaining:ratio";
 
-fn slo_spec(jobs: &[&str]) -> Value {
+fn build_slo_file_for_jobs(jobs: &[&str]) -> Value {
     let slo = |job: &&str| {
         let rate =
             |extra_matchers| format!("sum(rate(requests{{job='{job}'{extra_matchers}}}[{{{{.window}}}}]))");
@@ -46,7 +46,7 @@ fn write_request_counters(
         }
         ensure!(
             sums[index] == 0.0
-                || send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status
+                || send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[series]))?.status
                     == 204
         );
     }
@@ -58,7 +58,7 @@ fn start_single_node_region(dir: &Path, region: &str) -> Result<Node> {
     Node::start(&dir.join(region), &["--config.file=prometheus.yml", &format!("--region={region}")])
 }
 
-fn reload_with_slos(node: &Node, dir: &Path, isobar_section: &str, slos: &Value) -> Result<()> {
+fn write_slo_config_and_reload_node(node: &Node, dir: &Path, isobar_section: &str, slos: &Value) -> Result<()> {
     std::fs::write(dir.join("slos.yml"), slos.to_string())?;
     std::fs::write(
         dir.join("prometheus.yml"),
@@ -89,8 +89,8 @@ fn backfilled_error_budget_matches_event_counts_under_uneven_traffic() -> Result
     })?;
     let flawless = write_request_counters(&node, "flawless", 2, |_| [10.0, 0.0])?;
 
-    let mut slos = slo_spec(&["uneven", "flawless"]);
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    let mut slos = build_slo_file_for_jobs(&["uneven", "flawless"]);
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_error_budget(&mut node, "sloth_slo='uneven'", sums)?;
     wait_for_error_budget(&mut node, "sloth_slo='flawless'", flawless)?;
 
@@ -109,17 +109,17 @@ fn backfilled_error_budget_matches_event_counts_under_uneven_traffic() -> Result
     );
 
     slos["labels"] = json!({"team": "new"});
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_error_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
 }
 
 #[test]
-fn the_default_period_applies_to_slos_without_their_own() -> Result<()> {
+fn default_slo_period_applies_only_to_slos_that_set_no_period() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_single_node_region(dir.path(), "eu")?;
-    let mut slos = slo_spec(&["default", "own"]);
+    let mut slos = build_slo_file_for_jobs(&["default", "own"]);
     slos["slos"][1]["period"] = "7d".into();
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
     for (name, days) in [("default", 28), ("own", 7)] {
         let expr = format!("slo:time_period:days{{sloth_slo='{name}'}} == {days}");
         node.poll_until_some(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
@@ -146,15 +146,15 @@ fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retenti
             3,
             |ago| if ago > SCRAPES_PER_HOUR { [999.5, 0.5] } else { [0.0; 2] },
         )?;
-    let mut slos = slo_spec(&["a"]);
+    let mut slos = build_slo_file_for_jobs(&["a"]);
     slos["slos"][0]["period"] = "7d".into();
     let mistaken = serde_json::from_str(&slos.to_string().replace("code='500'", "code='200'"))?;
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
     wait_for_error_budget(&mut node, "", [errors, good])?;
     let earlier = format!("{BUDGET_REMAINING} offset 2h");
     node.poll_until_some(TIMEOUT, "the past is recorded", |node| node.query_value(&earlier, None))?;
 
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_error_budget(&mut node, "", [good, errors])?;
     node.poll_until_some(TIMEOUT, "the past is corrected", |node| {
         node.query_value(&format!("{earlier} > 0.49 < 0.51"), None)
@@ -163,7 +163,7 @@ fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retenti
     let write_old = |node: &Node, labels: &[(&str, &str)]| {
         let series =
             Series::from_labels(labels).with_float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
-        anyhow::Ok(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status)
+        anyhow::Ok(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[series]))?.status)
     };
     node.poll_until_some(TIMEOUT, "only the series of SLOs are kept for a month", |node| {
         let slo_status = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
@@ -210,11 +210,11 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
             series.with_float(now - (SCRAPES_PER_HOUR - step) * 30_000, (1_000 + step * per_scrape) as f64)
         })
     });
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204);
 
     for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
         let body =
-            node.poll_until_some(TIMEOUT, path, |_| Ok(receivers.find_body(path, |_| true)))?.to_string();
+            node.poll_until_some(TIMEOUT, path, |_| Ok(receivers.find_notification_body(path, |_| true)))?.to_string();
         for text in
             [severity, "burn rate 400.0", "http://isobar.example/slos?slo=sloth_id%3Dshop-availability"]
         {
@@ -226,7 +226,7 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
 }
 
 #[test]
-fn fast_error_budget_burn_pages_slow_burn_tickets_and_short_spike_does_neither() -> Result<()> {
+fn slo_alert_is_a_page_for_fast_burn_a_ticket_for_slow_burn_and_absent_for_a_short_spike() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start_single_node_region(dir.path(), "eu")?;
     for (job, errors, scrapes) in
@@ -236,7 +236,7 @@ fn fast_error_budget_burn_pages_slow_burn_tickets_and_short_spike_does_neither()
             if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] }
         })?;
     }
-    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slo_spec(&["fast", "slow", "blip"]))?;
+    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &build_slo_file_for_jobs(&["fast", "slow", "blip"]))?;
 
     node.poll_until_some(TIMEOUT, "all rules are evaluated", |node| {
         let healthy =
@@ -271,12 +271,12 @@ fn a_global_slo_counts_all_regions_and_a_local_slo_only_its_own() -> Result<()> 
     let eu_totals = write_request_counters(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
     let us_totals = write_request_counters(&us, "a", 3, earlier([1_000.0, 4.0]))?;
 
-    std::fs::write(dir.path().join("local.yml"), slo_spec(&["a"]).to_string().replace("shop", "local"))?;
+    std::fs::write(dir.path().join("local.yml"), build_slo_file_for_jobs(&["a"]).to_string().replace("shop", "local"))?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| json!({"name": name, "endpoints": [format!("http://{}", node.address)]}));
     let isobar_section =
         format!("slo_files: [local.yml], federation: {{regions: {}, slo_files: [slos.yml]}}", json!(regions));
-    reload_with_slos(&eu, dir.path(), &isobar_section, &slo_spec(&["a"]))?;
+    write_slo_config_and_reload_node(&eu, dir.path(), &isobar_section, &build_slo_file_for_jobs(&["a"]))?;
 
     wait_for_error_budget(
         &mut eu,
@@ -294,12 +294,12 @@ fn kubernetes_slos_become_rules_without_duplicates_and_config_maps_provide_dashb
     for (name, job) in [("first", "a"), ("second", "a"), ("generated", "b")] {
         api.put_object(
             "sloth.slok.dev/v1/prometheusservicelevels",
-            json!({"metadata": metadata(name), "spec": slo_spec(&[job])}),
+            json!({"metadata": metadata(name), "spec": build_slo_file_for_jobs(&[job])}),
         );
     }
     api.put_object("v1/configmaps", json!({"metadata": metadata("boards"), "data": {"a.json": r#"{"title": "A", "panels": []}"#, "b.json": "{"}}));
 
-    std::fs::write(dir.path().join("b.yml"), slo_spec(&["b"]).to_string())?;
+    std::fs::write(dir.path().join("b.yml"), build_slo_file_for_jobs(&["b"]).to_string())?;
     let printed = Command::new(binary_path())
         .args(["check", "slos", "--print-rules", "b.yml"])
         .current_dir(dir.path())

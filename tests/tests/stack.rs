@@ -14,7 +14,7 @@ use tests::node::{LaunchOptions, Node, binary_path};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, encode_v1, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 
 /// Metrics that only a cluster of several nodes exposes.
 const MULTI_NODE_METRICS: [&str; 2] = ["isobar_peer_sent_bytes_total", "isobar_ingest_retries_total"];
@@ -41,7 +41,7 @@ struct Panel {
     may_be_empty: bool,
 }
 
-fn load_panels() -> Result<Vec<Panel>> {
+fn load_grafana_dashboard_panels() -> Result<Vec<Panel>> {
     let runbooks = std::fs::read_to_string(repository_path("docs/operate/runbooks.md"))?.to_lowercase();
     let mut panels = Vec::new();
     for file in std::fs::read_dir(repository_path("deploy/grafana"))? {
@@ -77,7 +77,7 @@ fn load_panels() -> Result<Vec<Panel>> {
 
 /// Replaces the variables in a query as Grafana does, for all nodes and a target that is scraped
 /// every second.
-fn substitute_variables(query: &str) -> String {
+fn substitute_grafana_variables(query: &str) -> String {
     query.replace("$instance", ".+").replace("$__rate_interval", "5s")
 }
 
@@ -102,7 +102,7 @@ fn cause_write_and_query_errors(node: &Node) -> Result<()> {
     let timestamp = now as i64;
     let mut client = node.client();
     for (value, status) in [(1.0, 204), (2.0, 400)] {
-        let body = encode_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)]);
+        let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)]);
         let response = send_write_request(&mut client, Version::V1, None, &body)?;
         ensure!(response.status == status, "{}: {}", response.status, response.text);
     }
@@ -115,8 +115,8 @@ fn cause_write_and_query_errors(node: &Node) -> Result<()> {
 }
 
 #[test]
-fn every_panel_query_returns_data() -> Result<()> {
-    let panels = load_panels()?;
+fn every_grafana_panel_query_returns_data() -> Result<()> {
+    let panels = load_grafana_dashboard_panels()?;
     ensure!(panels.len() > 20, "{} panels", panels.len());
 
     let receivers = Receivers::start()?;
@@ -157,7 +157,7 @@ fn every_panel_query_returns_data() -> Result<()> {
     let metrics_reference = std::fs::read_to_string(repository_path("docs/reference/metrics.md"))?;
     let mut query_count = 0;
     for panel in &panels {
-        for query in panel.queries.iter().map(|query| substitute_variables(query)) {
+        for query in panel.queries.iter().map(|query| substitute_grafana_variables(query)) {
             let context = format!("{}: {query}", panel.title);
             let tree = node.get_api_data(&format!("/api/v1/parse_query?query={}", percent_encode(&query)))?;
             let mut metrics = Vec::new();
@@ -210,7 +210,7 @@ fn read_yaml(path: &Path) -> Result<Option<Value>> {
 }
 
 /// Returns the mounts of a service: the directory or volume, and its path in the container.
-fn service_mounts(service: &Value) -> Result<Vec<(String, String)>> {
+fn compose_service_volume_mounts(service: &Value) -> Result<Vec<(String, String)>> {
     let list = service["volumes"].as_array().context("volumes")?.iter();
     let parts = list.map(|mount| {
         let (from, to) = mount.as_str()?.split_once(':')?;
@@ -225,7 +225,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     let Some(compose) = read_yaml(&dir.join("compose.yml"))? else { return Ok(()) };
     let services = compose["services"].as_object().context("services")?;
     for (name, service) in services {
-        for (from, to) in service_mounts(service)? {
+        for (from, to) in compose_service_volume_mounts(service)? {
             let exists = if from.starts_with('.') {
                 dir.join(&from).is_dir()
             } else {
@@ -244,13 +244,13 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
 
     let dashboards = read_yaml(&dir.join("grafana/dashboards/isobar.yml"))?.context("dashboards")?;
     let path = dashboards["providers"][0]["options"]["path"].as_str().context("a path")?;
-    let mounted = service_mounts(&services["grafana"])?.into_iter().find(|(_, to)| to == path);
+    let mounted = compose_service_volume_mounts(&services["grafana"])?.into_iter().find(|(_, to)| to == path);
     let (from, _) = mounted.with_context(|| format!("nothing is mounted at {path}"))?;
     let home = services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"].as_str();
     let home = home.and_then(|home| home.strip_prefix(path)).context("a home dashboard")?;
     ensure!(dir.join(from).join(home.trim_start_matches('/')).is_file(), "there is no {home}");
 
-    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
 
@@ -269,7 +269,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     // Prepare the mounts, arguments and hosts file that a container engine adds to the image.
     let pod = temp_dir.path().join("pod");
     let files = pod.join("files");
-    for (from, to) in service_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR) {
+    for (from, to) in compose_service_volume_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR) {
         let target = files.join(to.trim_start_matches('/'));
         std::fs::create_dir_all(&target)?;
         run_command(Command::new("cp").arg("-r").arg(dir.join(from).join(".")).arg(target))?;

@@ -169,7 +169,8 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
     set.set_replicas(4);
     set.wait_for_status(0, "one node is drained", drained(1))?;
 
-    // Restart all pods, so that no running process has seen the StatefulSet scaled down.
+    // Restart all pods and revert the scale-down while they are down, so that no running process
+    // remembers the lower replica count.
     let mut kill = |ordinal| {
         set.pod_node(ordinal).send_signal("KILL").and_then(|()| set.wait_for_exit(ordinal)).map(drop)
     };
@@ -203,7 +204,7 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
 }
 
 #[test]
-fn the_peer_secret_is_created_once() -> Result<()> {
+fn create_secret_command_creates_the_kubernetes_peer_secret_only_once() -> Result<()> {
     let set = StatefulSet::new(3)?;
     let create = |cluster: &str| {
         let arguments = ["cluster", "create-secret", "peers", "--namespace=ns", "--cluster.name", cluster];

@@ -17,7 +17,7 @@ const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.ti
 const SECRET: &str = "bar-secret-0123456789abcdef";
 
 /// Returns the files with recorded query results (`VERSION.json`) in `directory`, sorted.
-fn list_result_files(directory: &Path) -> Result<Vec<PathBuf>> {
+fn list_recorded_query_result_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let path = entry?.path();
@@ -32,10 +32,10 @@ fn list_result_files(directory: &Path) -> Result<Vec<PathBuf>> {
 
 /// Returns the files with recorded query results of the versions in the repository, then those of
 /// other versions in `ISOBAR_STORED_DIR`.
-fn result_files_of_all_versions() -> Result<Vec<PathBuf>> {
-    let mut files = list_result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
+fn recorded_query_result_files_of_all_versions() -> Result<Vec<PathBuf>> {
+    let mut files = list_recorded_query_result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
     if let Some(directory) = std::env::var_os("ISOBAR_STORED_DIR") {
-        for file in list_result_files(Path::new(&directory))? {
+        for file in list_recorded_query_result_files(Path::new(&directory))? {
             if files.iter().all(|existing| existing.file_name() != file.file_name()) {
                 files.push(file);
             }
@@ -50,7 +50,7 @@ fn data_dir_archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
 }
 
 /// Unpacks a version's archive of the given `kind` into the directory `destination`.
-fn unpack_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> {
+fn unpack_data_dir_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> {
     let archive = data_dir_archive_path(results, kind)?;
     let output =
         Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(destination).output()?;
@@ -100,10 +100,10 @@ fn check_queries_match_recorded_results(node: &Node, results: &Path) -> Result<(
 }
 
 #[test]
-fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
-    for results in result_files_of_all_versions()? {
+fn data_directory_of_a_killed_node_of_an_earlier_version_opens_without_loss() -> Result<()> {
+    for results in recorded_query_result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
-        unpack_archive(&results, "one", dir.path())?;
+        unpack_data_dir_archive(&results, "one", dir.path())?;
         let data = dir.path().join("data");
         let node = Node::start(&data, FLAGS)?;
         check_queries_match_recorded_results(&node, &results).context("after replaying the WAL")?;
@@ -118,11 +118,12 @@ fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
 
 #[test]
 fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
-    // The nodes run concurrently, because each must wait for its background maintenance.
+    // Start all nodes before checking any, so that their slow background conversions to day files
+    // run concurrently.
     let mut nodes = Vec::new();
-    for results in result_files_of_all_versions()? {
+    for results in recorded_query_result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
-        unpack_archive(&results, "one", dir.path())?;
+        unpack_data_dir_archive(&results, "one", dir.path())?;
         if dir.path().join("data/db/days").try_exists()? {
             // Skip versions that already wrote day files, because they need no conversion.
             continue;
@@ -149,12 +150,12 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
 #[test]
 fn backups_of_earlier_versions_restore() -> Result<()> {
     let mut restored = 0;
-    for results in result_files_of_all_versions()? {
+    for results in recorded_query_result_files_of_all_versions()? {
         if !data_dir_archive_path(&results, "backup")?.try_exists()? {
             continue;
         }
         let directory = tempfile::tempdir()?;
-        unpack_archive(&results, "backup", directory.path())?;
+        unpack_data_dir_archive(&results, "backup", directory.path())?;
 
         let data = directory.path().join("data");
         let output = Command::new(binary_path())
@@ -176,10 +177,10 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 }
 
 #[test]
-fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
-    for results in result_files_of_all_versions()? {
+fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()> {
+    for results in recorded_query_result_files_of_all_versions()? {
         let dir = tempfile::tempdir()?;
-        unpack_archive(&results, "three", dir.path())?;
+        unpack_data_dir_archive(&results, "three", dir.path())?;
         let secret = dir.path().join("secret");
         std::fs::write(&secret, SECRET)?;
 

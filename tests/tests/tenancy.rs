@@ -28,7 +28,7 @@ fn request_as_tenant(
 
 /// Builds a write request with canary data: a metric, a label, a value, an exemplar and a help
 /// text, each containing `mark`.
-fn build_write_body_with_marker(mark: &str, now: i64, value: f64) -> Vec<u8> {
+fn build_remote_write_body_with_canary_string(mark: &str, now: i64, value: f64) -> Vec<u8> {
     let metric = format!("{mark}_metric");
     let pairs = [
         ("__name__", metric.as_str()),
@@ -49,7 +49,7 @@ fn build_write_body_with_marker(mark: &str, now: i64, value: f64) -> Vec<u8> {
 }
 
 /// Returns a request path for `endpoint` with parameters that select all data.
-fn request_path_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
+fn build_api_url_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
     let mut path = endpoint.path.replace("{*", "{");
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
@@ -75,7 +75,7 @@ fn request_path_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
     if query.is_empty() { path } else { format!("{path}?{}", query.join("&")) }
 }
 
-fn start_node(dir: &Path) -> Result<Node> {
+fn start_multi_tenant_node(dir: &Path) -> Result<Node> {
     let config = dir.join("prometheus.yml");
     std::fs::write(
         &config,
@@ -105,7 +105,7 @@ fn query_as_tenant(node: &Node, tenant: Option<&str>, expression: &str) -> Resul
 #[test]
 fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_node(dir.path())?;
+    let mut node = start_multi_tenant_node(dir.path())?;
     let now = SystemClock::new().now_ms();
     for (tenant, mark, value) in [("red", CANARY, 1.0), ("blue", "own_blue", 2.0)] {
         let (status, text) = request_as_tenant(
@@ -113,7 +113,7 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
             Some(tenant),
             "POST",
             "/api/v1/write",
-            &build_write_body_with_marker(mark, now, value),
+            &build_remote_write_body_with_canary_string(mark, now, value),
         )?;
         ensure!(status == 204, "{tenant}: {status} {text}");
     }
@@ -133,7 +133,7 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
                 continue;
             }
 
-            let path = request_path_selecting_all_data(&endpoint, now);
+            let path = build_api_url_selecting_all_data(&endpoint, now);
             for tenant in [Some("red"), Some("blue"), None, Some("nobody")] {
                 let (status, text) = if endpoint.path == "/api/v1/read" {
                     let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
@@ -183,7 +183,7 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
 
     // Tenant isolation also holds after a restart.
     node.stop()?;
-    let node = start_node(dir.path())?;
+    let node = start_multi_tenant_node(dir.path())?;
     ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""));
     ensure!(!query_as_tenant(&node, Some("blue"), "{__name__=~\".+\"}")?.contains(CANARY));
     let (status, text) = request_as_tenant(&node, Some("../red"), "GET", "/api/v1/query?query=same", &[])?;
@@ -231,14 +231,14 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
         [(ROOT, "red", CANARY, 204), (ALICE, "blue", "own_blue", 204), (ALICE, "red", "never", 403)]
     {
         let (status, text) =
-            request(user, tenant, "POST", "/api/v1/write", &build_write_body_with_marker(mark, now, 1.0))?;
+            request(user, tenant, "POST", "/api/v1/write", &build_remote_write_body_with_canary_string(mark, now, 1.0))?;
         ensure!(status == expected, "{tenant}: {status} {text}");
     }
 
     let mut own_data_responses = 0;
     for endpoint in all_http_endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
         for method in endpoint.methods {
-            let path = request_path_selecting_all_data(endpoint, now);
+            let path = build_api_url_selecting_all_data(endpoint, now);
             let body = match endpoint.path.as_str() {
                 "/api/v1/read" => encode_read_request(now - 60_000, now, "__name__", ".+", false),
                 _ => Vec::new(),
@@ -272,7 +272,7 @@ fn the_tenant_header_is_ignored_without_tenancy() -> Result<()> {
         Some("red"),
         "POST",
         "/api/v1/write",
-        &build_write_body_with_marker(CANARY, now, 1.0),
+        &build_remote_write_body_with_canary_string(CANARY, now, 1.0),
     )?;
     assert_eq!(status, 204);
     for tenant in [None, Some("blue"), Some("..")] {

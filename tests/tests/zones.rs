@@ -9,7 +9,7 @@ use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
 use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
 use tests::node::{LaunchOptions, Node, free_loopback_address};
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 const DAY_MS: i64 = 86_400_000;
 const DAYS: i64 = 3;
@@ -86,7 +86,7 @@ impl ZonedCluster {
             let times = (0..DAYS * 24).map(|hour| first_day_ms + hour * 3_600_000 + 1).chain([now]);
             times.fold(series, |series, time| series.with_float(time, (time as f64).sin()))
         });
-        let body = encode_v2(&series.collect::<Vec<_>>());
+        let body = encode_remote_write_v2(&series.collect::<Vec<_>>());
 
         self.any_node().poll_until_some(CLUSTER_TIMEOUT, "the write succeeds", |node| {
             Ok((send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204)

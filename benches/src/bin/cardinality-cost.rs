@@ -40,7 +40,7 @@ fn get_api_json(path: &str) -> Result<Value> {
 }
 
 /// Generates and sends the samples of each scrape, waiting until its timestamp is reached.
-fn write_in_real_time(shape: &WorkloadShape) -> Result<()> {
+fn send_samples_in_real_time(shape: &WorkloadShape) -> Result<()> {
     let mut generator = Generator::new(shape);
     let mut next_step_ms = shape.start_ms;
     while let Some(requests) = generator.next_scrape_requests() {
@@ -83,7 +83,7 @@ impl Bench {
 
     fn measure_cardinality_explorer(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("explorer", None)?;
-        write_in_real_time(&WorkloadShape {
+        send_samples_in_real_time(&WorkloadShape {
             steps: 2,
             interval_ms: 86_400_000,
             start_ms: now_ms()? - 86_400_000,
@@ -103,7 +103,7 @@ impl Bench {
     /// samples as fill the default `settle` window.
     fn measure_aggregation_cpu(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("evaluation", Some("interval: 2s"))?;
-        write_in_real_time(&WorkloadShape {
+        send_samples_in_real_time(&WorkloadShape {
             series: 100_000,
             steps: 100,
             start_ms: now_ms()? - 100 * shape.interval_ms,
@@ -117,12 +117,12 @@ impl Bench {
         Ok(())
     }
 
-    /// Compares the query latency and size of an aggregation's inputs and outputs. To save time,
-    /// all intervals are a sixtieth of the usual ones.
+    /// Compares the query latency and storage size of a stream aggregation's input and output
+    /// series. To save time, all intervals are a sixtieth of the usual ones.
     fn measure_aggregation_savings(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("savings", Some("interval: 1s, settle: 15s, delay: 1s"))?;
         let start_ms = now_ms()?;
-        write_in_real_time(&WorkloadShape { series: 10_000, interval_ms: 250, start_ms, ..shape.clone() })?;
+        send_samples_in_real_time(&WorkloadShape { series: 10_000, interval_ms: 250, start_ms, ..shape.clone() })?;
         let range = format!("start={}&end={}&step=1", start_ms / 1000, now_ms()? / 1000);
 
         server.stop()?;

@@ -151,7 +151,7 @@ fn wait_until_all_idle(servers: &[Server]) -> Result<()> {
 }
 
 /// Returns the sum of all series of a metric over `servers`.
-fn sum_metric(servers: &[Server], name: &str) -> Result<f64> {
+fn sum_metric_across_nodes(servers: &[Server], name: &str) -> Result<f64> {
     let mut sum = 0.0;
     for server in servers {
         let text = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
@@ -164,8 +164,8 @@ fn sum_metric(servers: &[Server], name: &str) -> Result<f64> {
     Ok(sum)
 }
 
-/// Writes the samples of all `steps` to the first node and returns the cost summed over all nodes,
-/// excluding series creation.
+/// Writes the samples of all scrapes (`steps`) to the first node and returns the cost in CPU time
+/// and fsyncs, summed over all nodes and excluding series creation.
 fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Result<Value> {
     let path = "/api/v1/write";
     send_write_requests(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
@@ -174,9 +174,9 @@ fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: u
     let cpu = total_cpu_seconds(servers)?;
     let system = total_system_cpu_seconds(servers)?;
     let switches = total_context_switches(servers)?;
-    let proposed = sum_metric(servers, "isobar_replication_proposals_total")?;
-    let fsyncs = sum_metric(servers, "isobar_log_flushes_total")?;
-    let frames = sum_metric(servers, "isobar_peer_frames_total")?;
+    let proposed = sum_metric_across_nodes(servers, "isobar_replication_proposals_total")?;
+    let fsyncs = sum_metric_across_nodes(servers, "isobar_log_flushes_total")?;
+    let frames = sum_metric_across_nodes(servers, "isobar_peer_frames_total")?;
 
     let sent = send_write_requests(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
     let cpu_while_sending = total_cpu_seconds(servers)? - cpu;
@@ -184,14 +184,14 @@ fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: u
     let total_cpu = total_cpu_seconds(servers)? - cpu;
 
     let million_samples = sent.samples as f64 / 1e6;
-    let entries = sum_metric(servers, "isobar_replication_proposals_total")? - proposed;
+    let entries = sum_metric_across_nodes(servers, "isobar_replication_proposals_total")? - proposed;
     let switches = total_context_switches(servers)?.saturating_sub(switches) as f64;
     Ok(
         json!({"nodes": servers.len(), "samples": sent.samples, "samples_per_s": sent.samples as f64 / sent.seconds,
         "cpu_s_per_million": total_cpu / million_samples, "system_s_per_million": (total_system_cpu_seconds(servers)? - system) / million_samples,
         "samples_per_entry": sent.samples as f64 / entries, "switches_per_entry": switches / entries,
-        "fsyncs_per_entry": (sum_metric(servers, "isobar_log_flushes_total")? - fsyncs) / entries,
-        "frames_per_entry": (sum_metric(servers, "isobar_peer_frames_total")? - frames) / entries,
+        "fsyncs_per_entry": (sum_metric_across_nodes(servers, "isobar_log_flushes_total")? - fsyncs) / entries,
+        "frames_per_entry": (sum_metric_across_nodes(servers, "isobar_peer_frames_total")? - frames) / entries,
         "cpu_s_per_million_while_sending": cpu_while_sending / million_samples,
         "p50_ms": sent.latency_quantile(0.5), "p99_ms": sent.latency_quantile(0.99), "max_ms": sent.latency_quantile(1.0), "retries": sent.retries}),
     )
@@ -220,18 +220,18 @@ fn measure_query_traffic(servers: &[Server], shape: &WorkloadShape) -> Result<Va
 
 /// Stops the last node, writes samples to the others, then restarts the node and measures how fast
 /// it catches up.
-fn measure_catch_up(testbed: &Testbed<'_>, steps: &[Vec<Request>]) -> Result<Value> {
+fn measure_restarted_node_catch_up(testbed: &Testbed<'_>, steps: &[Vec<Request>]) -> Result<Value> {
     let mut servers = testbed.start_cluster(3, 3)?;
     send_write_requests(&servers[0].address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
     servers.pop().context("three nodes")?.stop()?;
 
-    let before = sum_metric(&servers, "isobar_replication_proposed_bytes_total")?;
+    let before = sum_metric_across_nodes(&servers, "isobar_replication_proposed_bytes_total")?;
     let sent = send_write_requests(&servers[0].address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
-    let bytes = sum_metric(&servers, "isobar_replication_proposed_bytes_total")? - before;
+    let bytes = sum_metric_across_nodes(&servers, "isobar_replication_proposed_bytes_total")? - before;
 
     servers.push(testbed.start_node(2, 3, 3)?);
     let seconds = wait_until_shards_are_replicated(&servers, 3)?;
-    let fetched = sum_metric(&servers, "isobar_replication_fetched_bytes_total")?;
+    let fetched = sum_metric_across_nodes(&servers, "isobar_replication_fetched_bytes_total")?;
     Ok(json!({"samples": sent.samples, "entry_bytes": bytes, "fetched_bytes": fetched, "seconds": seconds,
         "mb_per_s": bytes / seconds / 1e6, "samples_per_s": sent.samples as f64 / seconds}))
 }
@@ -264,8 +264,8 @@ fn measure_scale_out(
     ensure!(settings.status.success(), "{}", String::from_utf8_lossy(&settings.stderr));
 
     let seconds = wait_until_shards_are_replicated(&servers, 3)?;
-    let fetched = sum_metric(&servers, "isobar_replication_fetched_bytes_total")?;
-    let received = sum_metric(&servers, "isobar_peer_received_bytes_total")?;
+    let fetched = sum_metric_across_nodes(&servers, "isobar_replication_fetched_bytes_total")?;
+    let received = sum_metric_across_nodes(&servers, "isobar_peer_received_bytes_total")?;
     Ok(
         json!({"samples": sent.samples, "fetched_bytes": fetched, "received_bytes": received, "seconds": seconds,
         "mb_per_s": received / seconds / 1e6, "samples_per_s": 2.0 * sent.samples as f64 / seconds}),
@@ -305,7 +305,7 @@ fn run_cluster_benchmarks(
         return Ok(json!({"writes": write_results, "queries": query_results}));
     }
 
-    let catch_up = measure_catch_up(&new_testbed("catch-up")?, steps)?;
+    let catch_up = measure_restarted_node_catch_up(&new_testbed("catch-up")?, steps)?;
     let scale_out = measure_scale_out(&new_testbed("grow")?, steps, false)?;
     let scale_out_by_state = measure_scale_out(&new_testbed("grow-by-state")?, steps, true)?;
     remove_dir(&dir)?;
@@ -318,7 +318,7 @@ fn remove_dir(dir: &Path) -> Result<()> {
 }
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
-fn print_report(result: &Value) {
+fn print_benchmark_tables(result: &Value) {
     let cell = |value: &Value| match value.as_f64() {
         Some(v) if v >= 100.0 => format!("{v:.0}"),
         Some(v) => format!("{v:.2}"),
@@ -410,7 +410,7 @@ fn main() -> Result<()> {
         eprintln!("run {} of {}", run + 1, options.runs);
         let result = run_cluster_benchmarks(&isobar, &options.shape, &steps, only_writes)?;
         println!("\n## Run {}\n", run + 1);
-        print_report(&result);
+        print_benchmark_tables(&result);
         results.push(result);
     }
 

@@ -44,7 +44,7 @@ fn start_node(binary: &str, dir: &Path, port: u16, config: &str) -> Result<Serve
 /// Repeats a query up to `count` times or for ten seconds. Returns the latencies in ms, ascending,
 /// and the query stats of the last response.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_query(server: &Server, path: &str, count: usize) -> Result<(Vec<f64>, Value)> {
+fn measure_query_latencies(server: &Server, path: &str, count: usize) -> Result<(Vec<f64>, Value)> {
     let mut client = Client::new(&server.address);
     let mut latencies = Vec::new();
     let mut response = Vec::new();
@@ -92,8 +92,8 @@ fn main() -> Result<()> {
     );
     for (title, expression) in QUERIES {
         let path = format!("/api/v1/query_range?stats=true&{range}&query={}", percent_encode(expression));
-        let (one_region, _) = measure_query(&regions[0], &path, 50 * runs)?;
-        let (all_regions, cost) = measure_query(&frontend, &path, 50 * runs)?;
+        let (one_region, _) = measure_query_latencies(&regions[0], &path, 50 * runs)?;
+        let (all_regions, cost) = measure_query_latencies(&frontend, &path, 50 * runs)?;
 
         let format_latencies = |latencies: &[f64]| {
             format!(

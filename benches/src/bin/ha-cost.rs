@@ -18,7 +18,7 @@ const CONNECTIONS: usize = 4;
 
 /// Generates the write requests of one sender per external label in `labels`, interleaved scrape by
 /// scrape. Each sender scrapes one second after the previous one.
-fn generate_interleaved_steps(shape: &WorkloadShape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
+fn generate_interleaved_write_requests(shape: &WorkloadShape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
     let sender = |(offset, label): (i64, &(&str, &str))| {
         Generator::with_external_labels(
             &WorkloadShape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
@@ -77,8 +77,8 @@ fn main() -> Result<()> {
     })?;
     let isobar = isobar.context("--isobar is required")?;
 
-    let single = generate_interleaved_steps(&shape, &[("environment", "a")]);
-    let pair = generate_interleaved_steps(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
+    let single = generate_interleaved_write_requests(&shape, &[("environment", "a")]);
+    let pair = generate_interleaved_write_requests(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
     let dir = std::env::temp_dir().join(format!("isobar-bench-ha-{}", std::process::id()));
 
     let mut results = Vec::new();

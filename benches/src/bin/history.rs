@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 
 const DAY_S: i64 = 86_400;
 const CONNECTIONS: usize = 4;
-/// The number of initial scrapes, which create the series and let Isobar's write router cache their
-/// order.
+/// The number of initial scrapes of the benchmark. They create the series and let Isobar's write
+/// router cache the order of the series in each request.
 const CREATION_STEPS: usize = 2;
 const QUERY_ROUNDS: usize = 7;
 
@@ -69,7 +69,7 @@ impl ServerSpec {
 
 /// Returns the named API requests of a dashboard over the `days` that end at Unix time `end`, in
 /// seconds.
-fn dashboard_queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
+fn build_dashboard_query_requests(days: i64, end: i64) -> Vec<(&'static str, String)> {
     let span = days * DAY_S - 3600;
     let step = days * 120;
     let range = |query: &str, span: i64, step: i64| {
@@ -111,7 +111,7 @@ fn dashboard_queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
 }
 
 /// Sends an API request and returns its latency in ms. Fails if the result is empty.
-fn time_request(client: &mut Client, path: &str) -> Result<f64> {
+fn measure_api_request_latency(client: &mut Client, path: &str) -> Result<f64> {
     let started = Instant::now();
     let body = client.get(&format!("/api/v1/{path}"))?;
     let latency = started.elapsed().as_secs_f64() * 1e3;
@@ -122,7 +122,7 @@ fn time_request(client: &mut Client, path: &str) -> Result<f64> {
 
 /// Waits until Isobar has sealed all but the last two days of each of its 8 shards into day files,
 /// and until the server is idle. Other servers only have to become idle.
-fn wait_until_days_sealed(server: &Server) -> Result<()> {
+fn wait_until_day_files_written(server: &Server) -> Result<()> {
     for _ in 0..1800 {
         let metrics = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
         let days = metrics.lines().find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
@@ -159,9 +159,9 @@ fn benchmark_long_history_queries(
         server.stop()?;
         loaded.push(spec.start_server()?);
     }
-    loaded.iter().try_for_each(wait_until_days_sealed)?;
+    loaded.iter().try_for_each(wait_until_day_files_written)?;
 
-    let queries = dashboard_queries(days, end);
+    let queries = build_dashboard_query_requests(days, end);
     let mut results = json!({});
     let mut servers = Vec::new();
     for (spec, server) in specs.iter().zip(loaded) {
@@ -176,7 +176,7 @@ fn benchmark_long_history_queries(
         }))?;
         evict_from_page_cache(&spec.dir)?;
         let before = server.disk_bytes_read()?;
-        time_request(&mut Client::new(&server.address), &queries[0].1)?;
+        measure_api_request_latency(&mut Client::new(&server.address), &queries[0].1)?;
 
         results["bytes per sample"][&spec.name] = json!(database_bytes as f64 / (series * steps) as f64);
         results["restart, s"][&spec.name] = json!(restart);
@@ -188,7 +188,7 @@ fn benchmark_long_history_queries(
     for (name, path) in &queries {
         let mut latencies = vec![Vec::new(); servers.len()];
         for i in (0..servers.len()).cycle().take(QUERY_ROUNDS * servers.len()) {
-            latencies[i].push(time_request(&mut servers[i].0, path)?);
+            latencies[i].push(measure_api_request_latency(&mut servers[i].0, path)?);
         }
         for (spec, mut latencies) in specs.iter().zip(latencies) {
             latencies.sort_by(f64::total_cmp);
@@ -201,7 +201,7 @@ fn benchmark_long_history_queries(
     Ok(results)
 }
 
-fn measure_active_series(specs: &[ServerSpec], shape: &WorkloadShape) -> Result<Value> {
+fn benchmark_active_series_scaling(specs: &[ServerSpec], shape: &WorkloadShape) -> Result<Value> {
     let mut results = json!({});
     for series in [100_000, 10_000_000] {
         let mut generator = Generator::new(&WorkloadShape { series, ..shape.clone() });
@@ -257,7 +257,7 @@ fn main() -> Result<()> {
         results[part] = match part {
             "month" => benchmark_long_history_queries(&specs, &options.shape, (30, 5000, 60))?,
             "year" => benchmark_long_history_queries(&specs, &options.shape, (400, 2000, 300))?,
-            "series" => measure_active_series(&specs, &options.shape)?,
+            "series" => benchmark_active_series_scaling(&specs, &options.shape)?,
             _ => bail!("there is no part {part}"),
         };
 

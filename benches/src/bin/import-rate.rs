@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 const ADDRESS: &str = "127.0.0.1:19470";
 const CONNECTIONS: usize = 4;
 
-fn start_server(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
+fn start_server_process(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
     std::fs::create_dir_all(dir)?;
     let mut args = vec![
         "--config.file=/dev/null".to_owned(),
@@ -32,7 +32,7 @@ fn start_server(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
 
 fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) -> Result<PathBuf> {
     let prometheus =
-        start_server(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
+        start_server_process(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
     // Send in chunks so that the connections cannot drift an hour apart, or Prometheus would reject
     // the samples of the slower connection.
     for part in steps.chunks(40) {
@@ -50,7 +50,7 @@ fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) 
 /// Runs the importer. Returns the samples per second of its write pass, the duration of the whole
 /// command in seconds, and its peak memory in MiB.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
+fn measure_tsdb_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
     let started = std::time::Instant::now();
     let mut peak_kib = 0;
     let mut command = Command::new(binary);
@@ -106,13 +106,13 @@ fn main() -> Result<()> {
         for (method, has_live) in
             [("remote write", false), ("import", false), ("remote write", true), ("import", true)]
         {
-            let node = start_server(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
+            let node = start_server_process(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
             if has_live {
                 send_write_requests(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
             }
 
             let mut result = if method == "import" {
-                measure_import(&isobar, &dir, &snapshot)?
+                measure_tsdb_import(&isobar, &dir, &snapshot)?
             } else {
                 let sent = send_write_requests(ADDRESS, "/api/v1/write", &steps, CONNECTIONS)?;
                 json!({"samples_per_second": (sent.samples as f64 / sent.seconds) as u64})

@@ -136,7 +136,7 @@ fn benchmark_all_servers(
         print_progress(&format!("writing to {}", spec.kind));
         std::fs::create_dir_all(&spec.dir)?;
         let server = start_server(spec)?;
-        results.push(measure_ingest(spec, &server, shape, steps)?);
+        results.push(measure_ingestion_resource_usage(spec, &server, shape, steps)?);
         servers.push(server);
     }
 
@@ -150,7 +150,7 @@ fn benchmark_all_servers(
 
     servers.into_iter().try_for_each(Server::kill)?;
     for (spec, result) in specs.iter().zip(&mut results) {
-        result["restart_after_kill"] = measure_restart(spec, shape)?;
+        result["restart_after_kill"] = measure_server_restart_time(spec, shape)?;
     }
 
     for (query, per_server) in selected.iter().zip(&mut query_stats) {
@@ -174,7 +174,7 @@ fn benchmark_all_servers(
 
 /// Writes the samples of `steps` to an empty server and returns the CPU, memory and disk cost,
 /// measured once the server is idle again.
-fn measure_ingest(
+fn measure_ingestion_resource_usage(
     spec: &ServerSpec,
     server: &Server,
     shape: &WorkloadShape,
@@ -214,7 +214,7 @@ fn measure_ingest(
 /// Restarts a killed server. Returns the seconds until it is ready and until a query counts all
 /// series.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_restart(spec: &ServerSpec, shape: &WorkloadShape) -> Result<Value> {
+fn measure_server_restart_time(spec: &ServerSpec, shape: &WorkloadShape) -> Result<Value> {
     let started = Instant::now();
     let server = start_server(spec)?;
     let ready_s = started.elapsed().as_secs_f64();

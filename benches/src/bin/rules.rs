@@ -195,7 +195,7 @@ fn reload_config(server: &Server) -> Result<()> {
 
 /// Writes a current sample to every series, because rules ignore samples older than five minutes.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn write_current_samples(server: &Server, shape: &WorkloadShape) -> Result<()> {
+fn write_current_sample_to_every_series(server: &Server, shape: &WorkloadShape) -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
     // Start ten seconds in the past, because the generator spreads the targets' timestamps over ten
     // seconds.
@@ -238,7 +238,7 @@ fn measure_rule_evaluation(
     send_write_requests(&server.address, "/api/v1/write", steps, 4)?;
     server.wait_until_idle(3.0)?;
 
-    write_current_samples(&server, shape)?;
+    write_current_sample_to_every_series(&server, shape)?;
     setup.write_config(&generate_rule_file(rule_count / RULES_PER_TARGET))?;
     reload_config(&server)?;
     sleep_for_evaluation_intervals(WARMUP_INTERVALS);
@@ -275,7 +275,7 @@ fn measure_rule_evaluation(
     let read_notifications =
         || notifications.lock().map(|got| got.clone()).map_err(|_| anyhow::anyhow!("a receiver panicked"));
     let previous_count = read_notifications()?.len();
-    write_current_samples(&server, shape)?;
+    write_current_sample_to_every_series(&server, shape)?;
     setup.write_config(MANY_ALERTS_RULE_FILE)?;
     reload_config(&server)?;
 
@@ -312,7 +312,7 @@ fn measure_rule_evaluation(
 }
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
-fn print_report(results: &[Value]) {
+fn print_rule_benchmark_table(results: &[Value]) {
     let names: Vec<&str> = results.iter().map(|result| result["server"].as_str().unwrap_or("?")).collect();
     println!("| rules | {} |\n|---|{}", names.join(" | "), "---:|".repeat(names.len()));
 
@@ -370,7 +370,7 @@ fn main() -> Result<()> {
             results.push(measure_rule_evaluation(kind, binary, rule_count, &steps, &options.shape)?);
         }
         println!("\n## Run {}\n", run + 1);
-        print_report(&results);
+        print_rule_benchmark_table(&results);
         runs.push(results);
     }
 

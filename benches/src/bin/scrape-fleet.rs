@@ -41,7 +41,7 @@ fn now_ms() -> i64 {
 }
 
 /// Serves and records the scrapes of one connection until the scraper disconnects.
-async fn serve_connection(stream: TcpStream, scrapes: Scrapes) -> Result<()> {
+async fn serve_scrapes_on_connection(stream: TcpStream, scrapes: Scrapes) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     while stream.read_line(&mut line).await? > 0 {
@@ -202,7 +202,7 @@ async fn main() -> Result<()> {
         loop {
             match listener.accept().await {
                 // Detach the connection's task, which ends when the scraper disconnects.
-                Ok((stream, _)) => drop(tokio::spawn(serve_connection(stream, Arc::clone(&recorded)))),
+                Ok((stream, _)) => drop(tokio::spawn(serve_scrapes_on_connection(stream, Arc::clone(&recorded)))),
                 // Accepting can fail temporarily, for example with too many open files. Existing
                 // connections keep working, so log the error and retry.
                 Err(error) => {

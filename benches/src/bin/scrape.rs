@@ -32,7 +32,7 @@ const BODY_VARIANTS: usize = 8;
 
 /// Generates a node-exporter-like exposition for `step`, with gauges and counters of which only
 /// some change. Returns the text and its number of samples.
-fn generate_exposition(step: usize) -> (String, u64) {
+fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
     let mut out = String::new();
     let mut samples = 0;
     let mut write_family = |name: &str, kind: &str, labels: &[String], change_every: usize| {
@@ -119,7 +119,7 @@ impl MockTargets {
         let mut gzipped = Vec::new();
         let mut samples = 0;
         for step in 0..BODY_VARIANTS {
-            let (text, count) = generate_exposition(step);
+            let (text, count) = generate_node_exporter_exposition(step);
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
             encoder.write_all(text.as_bytes())?;
             gzipped.push(encoder.finish()?);
@@ -131,7 +131,7 @@ impl MockTargets {
 }
 
 /// Serves the scrapes and remote write requests of one connection until the client disconnects.
-async fn serve_connection(stream: TcpStream, mock: Arc<MockTargets>) -> Result<()> {
+async fn serve_mock_scrapes_and_remote_writes(stream: TcpStream, mock: Arc<MockTargets>) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     let mut step = 0;
@@ -177,7 +177,7 @@ async fn serve_connection(stream: TcpStream, mock: Arc<MockTargets>) -> Result<(
 
 /// Starts a server of the given kind with the configuration file `config`, and waits until it is
 /// ready.
-fn start_server(kind: &str, binary: &str, dir: &Path, config: &str) -> Result<Server> {
+fn start_benchmarked_server(kind: &str, binary: &str, dir: &Path, config: &str) -> Result<Server> {
     let data = dir.join("data").display().to_string();
     let address = "127.0.0.1:19195";
     let args: Vec<String> = match kind {
@@ -240,7 +240,7 @@ fn measure_scrape_cost(
     let file = dir.join("scrape.yml");
     std::fs::write(&file, config)?;
 
-    let server = start_server(kind, binary, &dir, &file.display().to_string())?;
+    let server = start_benchmarked_server(kind, binary, &dir, &file.display().to_string())?;
     std::thread::sleep(Duration::from_secs(WARMUP_INTERVALS * INTERVAL_S));
 
     let started = Instant::now();
@@ -304,7 +304,7 @@ fn main() -> Result<()> {
     runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             // Detach the connection's task, which ends when the scraper disconnects.
-            drop(tokio::spawn(serve_connection(stream, Arc::clone(&served))));
+            drop(tokio::spawn(serve_mock_scrapes_and_remote_writes(stream, Arc::clone(&served))));
         }
     });
 

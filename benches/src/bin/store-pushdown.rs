@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 const QUERY: &str = "sum by (job) (rate(http_requests_total[5m]))";
 
 /// Returns the total bytes transferred between a frontend and its regions so far.
-fn transferred_bytes(client: &mut Client) -> Result<u64> {
+fn fetch_federation_transferred_bytes(client: &mut Client) -> Result<u64> {
     let status: Value = serde_json::from_slice(&client.get("/api/v1/federation/status")?)?;
     let regions = status["data"]["regions"].as_array().context("regions")?;
     Ok(regions
@@ -32,17 +32,17 @@ fn transferred_bytes(client: &mut Client) -> Result<u64> {
 /// Runs a query `runs` times. Returns the maximum bytes transferred in one run, the median latency
 /// in ms, and the values by series and timestamp.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_query(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
+fn measure_query_traffic_and_latency(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
     let mut client = Client::new(&frontend.address);
     let mut bytes = 0;
     let mut latencies = Vec::new();
     let mut values = BTreeMap::new();
     for _ in 0..runs.max(1) {
-        let before = transferred_bytes(&mut client)?;
+        let before = fetch_federation_transferred_bytes(&mut client)?;
         let started = Instant::now();
         let response: Value = serde_json::from_slice(&client.get(path)?)?;
         latencies.push(started.elapsed().as_secs_f64() * 1e3);
-        bytes = bytes.max(transferred_bytes(&mut client)? - before);
+        bytes = bytes.max(fetch_federation_transferred_bytes(&mut client)? - before);
 
         for series in response["data"]["result"].as_array().context("a result")? {
             for point in series["values"].as_array().context("values")? {
@@ -113,7 +113,7 @@ fn main() -> Result<()> {
         );
         let measure_with_pushdown = |pushdown: &str| {
             let regions = ports.map(|port| format!("{{name: r{port}, kind: prometheus, pushdown: {pushdown}, endpoints: ['http://127.0.0.1:{port}']}}"));
-            measure_query(
+            measure_query_traffic_and_latency(
                 &start_server(
                     "--isobar",
                     19390,

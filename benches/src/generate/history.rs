@@ -33,8 +33,8 @@ impl HistoryGenerator {
         generator
     }
 
-    /// Creates the series of a new target. Two of its gauges are renamed to get metrics with one
-    /// series per target.
+    /// Creates the series of a new target. Two of its gauges get fixed names, so that the generated
+    /// data has metrics with exactly one series per target.
     fn create_target(&mut self) -> Vec<Series> {
         self.targets_created += 1;
         let name = |number: usize| ["heap_bytes", "working_set_bytes"].get(number.checked_sub(40)?).copied();

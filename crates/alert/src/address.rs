@@ -18,7 +18,7 @@ type ParseResult<T> = Result<T, &'static str>;
 
 /// Parses a list of email addresses. Unlike Go, it allows line breaks around the list, which YAML
 /// blocks and templates leave behind.
-pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
+pub fn parse_email_address_list(text: &str) -> ParseResult<Vec<EmailAddress>> {
     let mut parser = Parser(text.trim_ascii());
     let mut list = Vec::new();
     parser.skip_chars(&[' ', '\t', ',']);
@@ -37,22 +37,22 @@ pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
 
 const SPACE: &[char] = &[' ', '\t'];
 
-fn is_visible_char(c: char) -> bool {
+fn is_visible_ascii_or_non_ascii(c: char) -> bool {
     c.is_ascii_graphic() || !c.is_ascii()
 }
 
-fn is_atom_char(c: char) -> bool {
-    is_visible_char(c) && !"()<>[]:;@\\,\"".contains(c)
+fn is_rfc5322_atom_char(c: char) -> bool {
+    is_visible_ascii_or_non_ascii(c) && !"()<>[]:;@\\,\"".contains(c)
 }
 
 /// Returns whether `c` may appear unquoted in a display name. Older versions of Go accept brackets
 /// there.
 fn is_display_name_char(c: char) -> bool {
-    is_atom_char(c) || matches!(c, '[' | ']')
+    is_rfc5322_atom_char(c) || matches!(c, '[' | ']')
 }
 
-fn is_dot_atom(text: &str) -> bool {
-    text.split('.').all(|part| !part.is_empty() && part.chars().all(is_atom_char))
+fn is_rfc5322_dot_atom(text: &str) -> bool {
+    text.split('.').all(|part| !part.is_empty() && part.chars().all(is_rfc5322_atom_char))
 }
 
 /// A parser of email address lists. It holds the input that is not yet parsed.
@@ -120,7 +120,7 @@ impl<'a> Parser<'a> {
         let local = match self.0.starts_with('"').then(|| self.parse_quoted_string()).transpose()? {
             None => self.parse_dot_atom()?.to_owned(),
             Some(text) if text.is_empty() => return Err("empty quoted string in addr-spec"),
-            Some(text) if is_dot_atom(&text) => text,
+            Some(text) if is_rfc5322_dot_atom(&text) => text,
             Some(text) => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
         };
 
@@ -161,7 +161,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_dot_atom(&mut self) -> ParseResult<&'a str> {
-        Some(self.take_while(is_atom_char)).filter(|atom| is_dot_atom(atom)).ok_or("invalid string")
+        Some(self.take_while(is_rfc5322_atom_char)).filter(|atom| is_rfc5322_dot_atom(atom)).ok_or("invalid string")
     }
 
     fn parse_quoted_string(&mut self) -> ParseResult<String> {
@@ -174,7 +174,7 @@ impl<'a> Parser<'a> {
                 other => other,
             };
             match c.ok_or("unclosed quoted-string")? {
-                c if is_visible_char(c) || SPACE.contains(&c) => text.push(c),
+                c if is_visible_ascii_or_non_ascii(c) || SPACE.contains(&c) => text.push(c),
                 _ => return Err("bad character in quoted-string"),
             }
         }
@@ -194,7 +194,7 @@ impl<'a> Parser<'a> {
                 ')' => depth -= 1,
                 _ => {}
             }
-            text.push(if is_visible_char(c) { c } else { ' ' });
+            text.push(if is_visible_ascii_or_non_ascii(c) { c } else { ' ' });
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
             ("undisclosed-recipients:;", ""),
             ("\"a b\"@x, \"c\"@ x, d@[127.0.0.1]", "|\"a b\"@x |c@x |d@[127.0.0.1]"),
         ] {
-            let list = parse_addresses(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            let list = parse_email_address_list(text).unwrap_or_else(|error| panic!("{text}: {error}"));
             let rendered: Vec<_> =
                 list.iter().map(|a| format!("{}|{}@{}", a.name, a.local, a.domain)).collect();
             assert_eq!(rendered.join(" "), expected);
@@ -253,7 +253,7 @@ mod tests {
             "a@x\r\nBcc: b@x",
             "\"a\r\n\"@x",
         ] {
-            assert!(parse_addresses(text).is_err(), "{text:?}");
+            assert!(parse_email_address_list(text).is_err(), "{text:?}");
         }
     }
 }

@@ -25,12 +25,13 @@ pub enum Expiry {
     /// Isobar version that persisted every resend.
     #[default]
     Unknown,
-    /// The alert fires until its end time. The value is the persisted end time.
+    /// The alert fires until its end time. The field is the end time that was last persisted, which
+    /// a resend may have extended since.
     Open(i64),
     /// The alert fires until its end time, which its sender keeps extending.
     Renewed,
-    /// A rule of this cluster reported the alert as firing. Its end time applies only while rules
-    /// can be evaluated.
+    /// An alerting rule of this cluster reported the alert as firing. The alert does not expire at
+    /// its end time while a lost quorum keeps the rule from being evaluated.
     Held,
     /// The alert was resolved, or its end time has passed.
     Ended,
@@ -41,12 +42,13 @@ pub enum Expiry {
 pub struct Evidence {
     /// The evaluation time in milliseconds.
     pub at: i64,
-    /// The regions that have returned data while the alert was active.
+    /// The regions that have returned data to the alert's multi-region rule while the alert was
+    /// active.
     pub regions: BTreeSet<String>,
-    /// The regions that were missing from the evaluation.
+    /// The regions whose data the rule evaluation could not read.
     pub missing: BTreeSet<String>,
-    /// Whether the evaluation is still up to date; false once a later evaluation has failed or
-    /// lacked one of `regions`.
+    /// Whether this rule evaluation still confirms the alert's state; false once a later evaluation
+    /// has failed or could not read one of `regions`.
     pub is_current: bool,
 }
 
@@ -77,7 +79,8 @@ pub struct Alert {
     /// `tenant` then applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// The evaluation behind an alert of a global rule. Earlier versions omit it.
+    /// For an alert of a global (multi-region) rule, the time of the rule evaluation that last
+    /// established its state, and the regions that it read. Earlier Isobar versions omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evidence: Option<Box<Evidence>>,
 }
@@ -138,7 +141,7 @@ impl Alert {
 
     /// Returns the fingerprint of the alert's labels, as upstream computes it.
     pub fn fingerprint(&self) -> u64 {
-        fingerprint(&self.labels)
+        fingerprint_alert_labels(&self.labels)
     }
 
     /// Merges an update with the same labels into this alert. `other` may be the older one, such as
@@ -187,7 +190,7 @@ pub fn build_annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, Lab
 
 /// Returns upstream's `LabelSet.Fingerprint`: FNV-1a over names and values, each followed by a byte
 /// that is invalid in UTF-8.
-pub fn fingerprint(labels: &Labels) -> u64 {
+pub fn fingerprint_alert_labels(labels: &Labels) -> u64 {
     let mut hash = 14_695_981_039_346_656_037u64;
     let mut add = |bytes: &[u8]| {
         for byte in bytes {
@@ -211,12 +214,12 @@ mod tests {
     fn fingerprints_match_those_of_alertmanager() {
         // The expected fingerprints were computed by github.com/prometheus/common/model.
         let labels = Labels::from_pairs([("alertname", "HighLoad"), ("instance", "a:1")]).unwrap();
-        assert_eq!(format!("{:016x}", fingerprint(&labels)), "ac40b0d4919871fb");
-        assert_eq!(format!("{:016x}", fingerprint(&Labels::empty())), "cbf29ce484222325");
+        assert_eq!(format!("{:016x}", fingerprint_alert_labels(&labels)), "ac40b0d4919871fb");
+        assert_eq!(format!("{:016x}", fingerprint_alert_labels(&Labels::empty())), "cbf29ce484222325");
     }
 
     #[test]
-    fn a_later_update_wins_but_keeps_the_earlier_start() {
+    fn merging_alerts_prefers_the_later_update_but_keeps_the_earlier_start_time() {
         let alert = |starts_at, ends_at, updated_at, timeout| Alert {
             labels: Labels::empty(),
             annotations: Labels::empty(),

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{HttpConfigYaml, Integration, Service};
 use crate::notify::{
-    Message, Request, RetryDecision, ServiceResponse, accepted_message_id, build_message, classify_response,
+    Message, Request, RetryDecision, ServiceResponse, accepted_notification_message_id, build_notification_message, classify_notification_response,
 };
 use crate::redact::Redactor;
 use crate::smtp_delivery;
@@ -235,7 +235,7 @@ impl DeliveryContext {
             }
             data.route_labels = &route_labels;
 
-            let message = build_message(&integration, &data, &notification.key.group, &templates)?;
+            let message = build_notification_message(&integration, &data, &notification.key.group, &templates)?;
             Ok(DeliveryProgress {
                 message,
                 message_id: String::new(),
@@ -294,9 +294,9 @@ impl DeliveryContext {
                 .credentials
                 .iter()
                 .for_each(|value| progress.redactor.add_header_secrets(value.expose()));
-            match classify_response(&integration.service, &response) {
+            match classify_notification_response(&integration.service, &response) {
                 RetryDecision::Done => {
-                    progress.message_id = accepted_message_id(&integration.service, &response);
+                    progress.message_id = accepted_notification_message_id(&integration.service, &response);
                     if matches!(message, Message::Http(_)) {
                         // Record the progress, so that a retry does not repeat the requests that
                         // the service has already accepted.

@@ -83,9 +83,9 @@ pub(crate) struct DispatcherShared {
     /// this node's built-in alerts.
     is_cluster_dispatcher: bool,
     started: AtomicBool,
-    /// The changes taken from the alerting state but not yet moved to `unsaved`, the changes that
-    /// wait to be persisted. They are kept here so that they are not lost if the persisting task is
-    /// cancelled.
+    /// Encoded changes of the alerting state on their way to `unsaved`, the queue of changes to
+    /// persist. They are kept in this field so that they are not lost if the task that persists
+    /// them is cancelled.
     encoded_changes: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     unsaved: PendingChanges,
     tasks: TaskTracker,
@@ -181,7 +181,8 @@ impl DispatcherShared {
     fn take_state_changes(&self, state: &mut State) -> Vec<RecordChange> {
         #[cfg(feature = "seeded_bugs")]
         if self.unlogged {
-            // Seeded bug: omits the outcomes of notifications from the changes.
+            // A deliberate bug that the tests must detect: the outcomes of notifications are not
+            // persisted.
             let is_outcome = |(key, value): &RecordChange| {
                 key.starts_with(b"known/") || key.starts_with(b"sending/") && value.is_none()
             };
@@ -258,7 +259,7 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
         shared.encoded_changes.lock().clear();
         shared.unsaved.clear().await;
         shared
-            .with_locked_alerting_state(|shared, core, now| on_lease_acquired(shared, core, records, now))
+            .with_locked_alerting_state(|shared, core, now| restore_alerting_state_on_lease_acquired(shared, core, records, now))
             .await;
 
         let lease_lost = CancellationToken::new();
@@ -294,15 +295,16 @@ impl DispatcherCore {
 }
 
 /// Resumes from the persisted `records` after this node has acquired the lease.
-fn on_lease_acquired(
+fn restore_alerting_state_on_lease_acquired(
     shared: &DispatcherShared,
     core: &mut DispatcherCore,
     records: Vec<(Vec<u8>, Vec<u8>)>,
     now: i64,
 ) {
     core.restore_state(records, now);
-    // Until now, resent alerts went to the previous lease holder, so the time that counts towards
-    // alert expiry must start again.
+    // Restart the period of uninterrupted quorum after which alerts that were not resent expire:
+    // until now, rules resent their alerts to the previous lease holder, so this node could not see
+    // them.
     *shared.quorum.lock() = QuorumSpan::default();
     shared.holds_lease.send_replace(true);
     shared.serves_from_replica.store(false, Ordering::Relaxed);
@@ -347,7 +349,7 @@ async fn dispatch_until_lease_lost(
                 state.remove_expired_alerting_records(now);
             }
             if shared.is_cluster_dispatcher {
-                update_gauges(&shared.metrics, state, now);
+                update_alert_and_silence_gauges(&shared.metrics, state, now);
             }
 
             let until = |next: i64| Duration::from_millis(u64::try_from(next - now).unwrap_or(0));
@@ -385,7 +387,7 @@ async fn dispatch_until_lease_lost(
     }
 }
 
-fn update_gauges(metrics: &Metrics, state: &State, now: i64) {
+fn update_alert_and_silence_gauges(metrics: &Metrics, state: &State, now: i64) {
     metrics.groups.set(state.groups.len() as i64);
     let firing = state.alerts.values().filter(|alert| !alert.is_resolved(now)).count();
     metrics.alerts.get_or_create(&StateLabel { state: "active" }).set(firing as i64);

@@ -44,9 +44,9 @@ type SequencedAlert = (u64, Alert);
 
 #[derive(Default)]
 struct AlertQueue {
-    /// The queued alerts, keyed by [`alert_key`].
+    /// The queued alerts, keyed by [`alert_identity_hash`].
     alerts: HashMap<u64, SequencedAlert>,
-    /// One queue of alert keys for each rule, oldest first, keyed by [`rule_key`].
+    /// One queue of alert keys for each rule, oldest first, keyed by [`alert_rule_hash`].
     queues: BTreeMap<u64, VecDeque<u64>>,
     /// The round-robin cursor: the next alert comes from the first rule at or after this key.
     next_rule: u64,
@@ -54,14 +54,14 @@ struct AlertQueue {
 }
 
 /// Returns a hash that identifies the rule that produced an alert.
-fn rule_key(alert: &Alert) -> u64 {
+fn alert_rule_hash(alert: &Alert) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new()
         .hash_one((&alert.owner, ["tenant", "alertname"].map(|name| alert.labels.get(name))))
 }
 
 /// Returns a hash that identifies an alert. It includes the owner, because alerts of two tenants
 /// may have equal labels.
-fn alert_key(alert: &Alert) -> u64 {
+fn alert_identity_hash(alert: &Alert) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((&alert.owner, alert.labels.as_bytes()))
 }
 
@@ -72,14 +72,14 @@ fn alert_text_bytes(alert: &Alert) -> usize {
 impl AlertQueue {
     fn has_room_for(&self, alert: &Alert) -> bool {
         self.alerts.len() < MAX_QUEUED
-            || self.alerts.contains_key(&alert_key(alert))
+            || self.alerts.contains_key(&alert_identity_hash(alert))
             || self.alerts.len() < 2 * MAX_QUEUED
-                && self.queues.get(&rule_key(alert)).map_or(0, VecDeque::len) < RESERVED_PER_RULE
+                && self.queues.get(&alert_rule_hash(alert)).map_or(0, VecDeque::len) < RESERVED_PER_RULE
     }
 
     fn push_alert(&mut self, (sequence, alert): SequencedAlert) {
-        let key = alert_key(&alert);
-        let rule = rule_key(&alert);
+        let key = alert_identity_hash(&alert);
+        let rule = alert_rule_hash(&alert);
         if self.alerts.insert(key, (sequence, alert)).is_none() {
             self.queues.entry(rule).or_default().push_back(key);
         }
@@ -161,7 +161,7 @@ impl Inbox {
     }
 
     /// Removes and returns a batch of at most `count` alerts.
-    fn take_batch(&self, count: usize) -> Vec<SequencedAlert> {
+    fn take_queued_alert_batch(&self, count: usize) -> Vec<SequencedAlert> {
         let mut queue = self.queue.lock();
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -180,7 +180,7 @@ impl Inbox {
     fn requeue_alerts(&self, alerts: Vec<SequencedAlert>) {
         let mut queue = self.queue.lock();
         for entry in alerts {
-            if !queue.alerts.contains_key(&alert_key(&entry.1)) {
+            if !queue.alerts.contains_key(&alert_identity_hash(&entry.1)) {
                 queue.push_alert(entry);
             }
         }
@@ -224,7 +224,7 @@ impl Inbox {
         let mut batch_size = MAX_BATCH_ALERTS;
         let mut has_warned = false;
         loop {
-            let mut parts = vec![self.take_batch(batch_size)];
+            let mut parts = vec![self.take_queued_alert_batch(batch_size)];
             if parts[0].is_empty() {
                 self.publish_delivery_progress();
                 self.alerts_added.notified().await;
@@ -234,7 +234,8 @@ impl Inbox {
             while let Some(mut part) = parts.pop() {
                 match send_batch(part.iter().map(|(_, alert)| alert.clone()).collect()).await {
                     Ok(()) => (batch_size, has_warned) = ((batch_size * 2).min(MAX_BATCH_ALERTS), false),
-                    // Bisect the batch until the invalid alerts are isolated.
+                    // The lease holder rejected the batch of alerts as invalid: bisect it until the
+                    // invalid alerts are isolated.
                     Err(failure) if failure.code == Code::Invalid => match part.as_slice() {
                         [(_, alert)] => on_rejected(alert.labels.clone(), &failure.message),
                         _ => parts.extend([part.split_off(part.len() / 2), part]),
@@ -284,7 +285,7 @@ mod tests {
         let inbox = Inbox::default();
         let delivered_below = inbox.delivered_below.subscribe();
         inbox.enqueue_alerts(vec![test_alert("a", 0, 10), test_alert("b", 0, 10)]);
-        let taken = inbox.take_batch(MAX_BATCH_ALERTS);
+        let taken = inbox.take_queued_alert_batch(MAX_BATCH_ALERTS);
 
         let (sequence, _) = inbox.enqueue_alerts(vec![test_alert("a", 0, 20)]);
         inbox.requeue_alerts(taken);
@@ -292,7 +293,7 @@ mod tests {
         assert!(*delivered_below.borrow() < sequence, "an alert of the first call is still queued");
 
         let mut remaining: Vec<_> =
-            inbox.take_batch(MAX_BATCH_ALERTS).iter().map(|(_, alert)| alert.ends_at).collect();
+            inbox.take_queued_alert_batch(MAX_BATCH_ALERTS).iter().map(|(_, alert)| alert.ends_at).collect();
         remaining.sort_unstable();
         assert_eq!(remaining, [10, 20]);
         inbox.publish_delivery_progress();
@@ -308,7 +309,7 @@ mod tests {
         assert_eq!(inbox.enqueue_alerts(flood.collect()).1.len(), 5);
         assert_eq!(inbox.enqueue_alerts(vec![test_alert("Page", 0, 10)]).1, []);
 
-        let batch = inbox.take_batch(MAX_BATCH_ALERTS);
+        let batch = inbox.take_queued_alert_batch(MAX_BATCH_ALERTS);
         assert!(
             batch.iter().map(|(_, alert)| alert_text_bytes(alert)).sum::<usize>() < MAX_BATCH_BYTES + 61_000
         );

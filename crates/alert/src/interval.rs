@@ -74,7 +74,7 @@ impl Interval {
     pub(crate) fn from_yaml(mut fields: MappingReader<'_>) -> Self {
         let items = fields.read_list("times");
         let times =
-            items.map(|items| items.iter().filter_map(|item| read_time_range(&fields, item)).collect());
+            items.map(|items| items.iter().filter_map(|item| read_time_of_day_range(&fields, item)).collect());
         let mut interval = Self { times, ..Self::default() };
 
         let mut read_ranges = |key: &str,
@@ -87,7 +87,7 @@ impl Interval {
                 if item.kind == Kind::Null {
                     return Some((0, 0));
                 }
-                let parsed = parse_range(item.scalar_text().unwrap_or_default(), parse_bound)
+                let parsed = parse_colon_separated_range(item.scalar_text().unwrap_or_default(), parse_bound)
                     .and_then(|range| check(range).map(|()| range));
                 parsed.map_err(|error| fields.report_error_at(item, error)).ok()
             };
@@ -99,12 +99,12 @@ impl Interval {
             |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
         let weekdays: Option<Vec<Range>> = read_ranges("weekdays", parse_weekday, |_| Ok(()));
         interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(split_wrapped).collect());
-        interval.days = read_ranges("days_of_month", parse_number, validate_day_range);
+        interval.days = read_ranges("days_of_month", parse_integer_like_go_atoi, validate_day_range);
         interval.months = read_ranges("months", parse_month, |(from, to)| match from > to {
             true => Err(format!("end month {} is before start month {}", month_name(to), month_name(from))),
             false => Ok(()),
         });
-        interval.years = read_ranges("years", parse_number, |(from, to)| match from > to {
+        interval.years = read_ranges("years", parse_integer_like_go_atoi, |(from, to)| match from > to {
             true => Err(format!("end year {to} is before start year {from}")),
             false => Ok(()),
         });
@@ -122,8 +122,8 @@ fn month_name(number: i64) -> &'static str {
     usize::try_from(number - 1).ok().and_then(|index| MONTHS.get(index)).copied().unwrap_or_default()
 }
 
-fn parse_number(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote(text)))
+fn parse_integer_like_go_atoi(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote_go_string(text)))
 }
 
 fn parse_weekday(text: &str) -> Result<i64, String> {
@@ -139,7 +139,7 @@ fn parse_month(text: &str) -> Result<i64, String> {
     }
 }
 
-fn parse_range(text: &str, parse_bound: fn(&str) -> Result<i64, String>) -> Result<Range, String> {
+fn parse_colon_separated_range(text: &str, parse_bound: fn(&str) -> Result<i64, String>) -> Result<Range, String> {
     let text = text.to_lowercase();
     match text.split(':').collect::<Vec<_>>().as_slice() {
         [single] => parse_bound(single).map(|value| (value, value)),
@@ -166,7 +166,7 @@ fn validate_day_range((from, to): Range) -> Result<(), String> {
     Ok(())
 }
 
-fn read_time_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
+fn read_time_of_day_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
     if item.kind == Kind::Null {
         return Some((0, 0));
     }
@@ -209,7 +209,7 @@ mod tests {
     use crate::yaml_reader::Reader;
 
     fn parse_time_interval_yaml(text: &str) -> Result<Interval, Vec<String>> {
-        let node = golang::yaml::parse(text).unwrap();
+        let node = golang::yaml::parse_yaml_document(text).unwrap();
         let reader = Reader::default();
         let interval = Interval::from_yaml(reader.mapping_reader(&node, "timeinterval.TimeInterval"));
         let errors = reader.into_errors();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_contain_only_matching_times() {
+    fn time_intervals_contain_only_timestamps_that_match_their_conditions() {
         let ms = |text: &str| model::time::parse_rfc3339(text).unwrap();
         for (interval, inside, outside) in [
             (
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_intervals_are_reported_with_their_position() {
+    fn invalid_time_intervals_are_reported_with_line_and_column() {
         for (text, expected) in [
             ("weekdays: [funday]", "1:12: funday is not a valid weekday"),
             ("days_of_month: ['0']", "1:17: 0 is not a valid day of the month: out of range"),

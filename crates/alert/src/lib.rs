@@ -56,8 +56,8 @@ mod templates;
 mod tenants;
 mod yaml_reader;
 
-pub use address::{EmailAddress, parse_addresses};
-pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint};
+pub use address::{EmailAddress, parse_email_address_list};
+pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint_alert_labels};
 pub use config::{Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service};
 pub use date_time::parse_date_time;
 pub use deliver::{Transport, TransportFailure};

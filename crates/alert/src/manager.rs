@@ -165,11 +165,12 @@ impl Alerting {
         }
 
         let report = self
-            .update_and_persist_alerting_state(|shared, core, now| ingest_alerts(shared, core, alerts, now))
+            .update_and_persist_alerting_state(|shared, core, now| validate_and_add_alerts(shared, core, alerts, now))
             .await?;
 
-        // Resending unchanged alerts persists nothing, so a lost lease would go unnoticed. Check
-        // the lease unless a quorum was seen recently.
+        // Resending unchanged alerts writes nothing to storage, so this node would not notice that
+        // it has lost the alerting lease. Verify the lease explicitly, unless a quorum was seen
+        // recently.
         let has_quorum = self.shared.quorum.lock().has_recent_quorum(self.shared.clock.now_ms());
         if !has_quorum && self.shared.delivery.store.verify_lease_is_held().await != LeaseState::Held {
             return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY_AFTER));
@@ -227,7 +228,7 @@ impl Alerting {
         let _ = self.built_in.holds_lease.subscribe().wait_for(|is_started| *is_started).await;
         let insert_alert = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
-            ingest_alerts(shared, core, vec![alert], now);
+            validate_and_add_alerts(shared, core, vec![alert], now);
         };
         self.built_in.with_locked_alerting_state(insert_alert).await;
         self.built_in.changed.notify_one();
@@ -396,7 +397,7 @@ fn is_other_tenants_silence(state: &State, id: &str, tenant: Option<&TenantId>) 
 
 /// Fills in missing timestamps, validates the alerts, adds the valid ones to the state and counts
 /// the dropped ones.
-fn ingest_alerts(
+fn validate_and_add_alerts(
     shared: &DispatcherShared,
     DispatcherCore { state, loaded }: &mut DispatcherCore,
     alerts: Vec<Alert>,

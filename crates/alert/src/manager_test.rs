@@ -134,7 +134,7 @@ fn test_alert() -> Alert {
 
 /// Fires one alert. Returns the number of requests sent within `seconds`, and the error of each
 /// recorded delivery.
-async fn fire_alert_and_collect_outcomes(
+async fn fire_alert_and_collect_delivery_outcomes(
     receiver: &str,
     response: ServiceResponse,
     delay_secs: u64,
@@ -187,23 +187,23 @@ async fn built_in_alerts_need_no_storage_and_obey_silences() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivery_attempt_may_last_the_whole_group_interval() {
+async fn notification_attempt_may_last_the_whole_group_interval() {
     assert_eq!(
-        fire_alert_and_collect_outcomes(WEBHOOK, json_response(200, ""), 55, 200).await,
+        fire_alert_and_collect_delivery_outcomes(WEBHOOK, json_response(200, ""), 55, 200).await,
         (1, vec![String::new()])
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_only_lengthens_the_backoff() {
+async fn retry_after_header_only_lengthens_the_notification_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
         let busy = ServiceResponse { retry_after: header.into(), ..json_response(503, "") };
-        assert_eq!(fire_alert_and_collect_outcomes(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
+        assert_eq!(fire_alert_and_collect_delivery_outcomes(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn successful_status_is_not_retried_whatever_the_body() {
+async fn notification_with_http_200_is_not_retried_whatever_the_response_body() {
     let long_body =
         format!(r#"{{"ok":true,"success":true,"text":"{}"}}"#, r"\u0436\ud83d\ude00".repeat(20_000));
     for receiver in [
@@ -214,13 +214,13 @@ async fn successful_status_is_not_retried_whatever_the_body() {
     ] {
         for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long_body[..999]] {
             assert_eq!(
-                fire_alert_and_collect_outcomes(receiver, json_response(200, body), 0, 200).await.0,
+                fire_alert_and_collect_delivery_outcomes(receiver, json_response(200, body), 0, 200).await.0,
                 1,
                 "{receiver} {body}"
             );
         }
         assert_eq!(
-            fire_alert_and_collect_outcomes(receiver, json_response(200, &long_body), 0, 200).await,
+            fire_alert_and_collect_delivery_outcomes(receiver, json_response(200, &long_body), 0, 200).await,
             (1, vec![String::new()]),
             "{receiver}"
         );
@@ -245,7 +245,7 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
             credentials: vec![http_client::Secret::new(credentials)],
             ..json_response(400, page)
         };
-        let errors = fire_alert_and_collect_outcomes(receiver, response, 0, 5).await.1.concat();
+        let errors = fire_alert_and_collect_delivery_outcomes(receiver, response, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }
 }

@@ -51,8 +51,9 @@ pub(crate) fn all_matchers_match(matchers: &[Matcher], labels: &Labels) -> bool 
 pub fn matches_label_value(matcher: &Matcher, value: &str) -> bool {
     let Some(regex) = matcher.regex() else { return matcher.matches(value) };
     let mut is_match = regex.is_match(value);
-    // Match again with a regex in which `.` excludes line feeds. That regex matches a subset, and
-    // the result can differ only in this rare case.
+    // In Alertmanager `.` does not match a line feed, unlike in the PromQL regex used above. That
+    // matters only for a matching value with a line feed, so only then match again with
+    // Alertmanager's rule.
     if is_match && value.contains('\n') && matcher.value().contains('.') {
         // Wrapping the regex in a group fails only for an unterminated `\Q`, which Alertmanager
         // rejects.
@@ -73,7 +74,7 @@ pub fn format_matcher(matcher: &Matcher) -> String {
     let operator = matcher.match_op().as_str();
     let value = matcher.value();
     if name.contains(is_reserved_char) {
-        return format!("{}{operator}{}", golang::quote(name), golang::quote(value));
+        return format!("{}{operator}{}", golang::quote_go_string(name), golang::quote_go_string(value));
     }
     let value = value.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\"");
     format!("{name}{operator}\"{value}\"")
@@ -190,7 +191,7 @@ fn parse_matcher_name_or_value(text: &str) -> Option<(String, &str)> {
             is_closing_quote
         })?;
         let (quoted, rest) = text.split_at(end.0 + 1);
-        return Some((golang::unquote(quoted)?, rest));
+        return Some((golang::unquote_go_string_literal(quoted)?, rest));
     }
     let len = text.find(is_reserved_char).unwrap_or(text.len());
     (len > 0).then(|| (text[..len].to_owned(), &text[len..]))
@@ -201,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classic_and_utf8_syntaxes_are_parsed() {
+    fn classic_and_utf8_matcher_syntaxes_are_parsed() {
         for (text, expected) in [
             (r#"{foo="bar", baz=~"a|b"}"#, r#"{baz=~"a|b",foo="bar"}"#),
             ("foo = bar", r#"{foo="bar"}"#),
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_errors_match_amtool() {
+    fn matcher_parse_errors_equal_those_of_amtool() {
         for (text, expected) in [
             ("foo", "bad matcher format: foo"),
             (r#"foo="a"b""#, r#"matcher value contains unescaped double quote: "a"b""#),

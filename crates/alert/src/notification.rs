@@ -75,7 +75,7 @@ pub(crate) async fn send_notification(
                 at_most_once,
                 lease_lost,
             };
-            deliver_and_update_metrics(shared, &job).await
+            deliver_notification_and_update_metrics(shared, &job).await
         }
         None => DeliveryOutcome {
             error: Some("the receiver no longer exists".into()),
@@ -83,8 +83,9 @@ pub(crate) async fn send_notification(
         },
     };
     if outcome.is_abandoned {
-        // The delivery was abandoned, so record no outcome. The record persisted before sending
-        // shows the next holder of the alerting lease that the notification may have been sent.
+        // The delivery was abandoned, so record no outcome. The notification was persisted as in
+        // flight before sending, so the next holder of the alerting lease knows that it may have
+        // been sent.
         return;
     }
 
@@ -109,9 +110,9 @@ pub(crate) async fn send_notification(
         }
         let has_update_failed = !delivered && !notification.previous_message_id.is_empty();
         if !outcome.message_id.is_empty() || has_update_failed {
-            // If the earlier message could not be updated, its ID is cleared, so the next
-            // notification posts a new one.
-            core.state.record_message_id(notification, &outcome.message_id);
+            // If the message posted by an earlier notification could not be updated, its stored ID
+            // is cleared, so the next notification posts a new message.
+            core.state.record_notification_message_id(notification, &outcome.message_id);
         }
         if delivered {
             core.state.record_delivery_time(notification, shared.clock.now_ms());
@@ -153,7 +154,7 @@ async fn send_to_fallback_receivers(
                     at_most_once: loaded.config.extras.no_duplicate.contains(name),
                     lease_lost,
                 };
-                let outcome = deliver_and_update_metrics(shared, &job).await;
+                let outcome = deliver_notification_and_update_metrics(shared, &job).await;
                 record_delivery_outcome(shared, notification, name, &integration.name, &outcome, lease_lost)
                     .await;
                 outcome.is_delivered()
@@ -171,7 +172,7 @@ async fn send_to_fallback_receivers(
 }
 
 /// Delivers a notification and updates the notification metrics.
-async fn deliver_and_update_metrics(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
+async fn deliver_notification_and_update_metrics(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
     let started = shared.clock.monotonic_time();
     let outcome = shared.delivery.deliver_with_retries(job).await;
 

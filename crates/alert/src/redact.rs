@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_masked_when_escaped_or_truncated() {
+    fn secrets_in_notification_errors_are_masked_even_when_escaped_or_truncated() {
         let mut redactor = Redactor::default();
         redactor.add_request_secrets(&Request {
             method: "POST",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::scope::{SCOPE_LABEL, is_global};
+use model::scope::{SCOPE_LABEL, has_global_rule_scope_label};
 use model::{Labels, Matcher};
 
 use crate::matcher::{all_matchers_match, format_matchers};
@@ -126,7 +126,7 @@ impl Route {
             // Global alerts never share a group with local alerts, because other regions do not
             // have the local alerts.
             Some(names) => labels.filter_labels_by_name(|name| {
-                name == SCOPE_LABEL && is_global(labels) || names.iter().any(|by| by == name)
+                name == SCOPE_LABEL && has_global_rule_scope_label(labels) || names.iter().any(|by| by == name)
             }),
         }
     }

@@ -28,7 +28,7 @@ impl Schedule {
             ));
         }
 
-        let node = golang::yaml::parse(text).map_err(|error| error.to_string())?;
+        let node = golang::yaml::parse_yaml_document(text).map_err(|error| error.to_string())?;
         let Kind::List(items) = &node.kind else { return Err("the time intervals must be a list".into()) };
         if items.is_empty() {
             return Err("at least one time interval is required".into());
@@ -40,7 +40,7 @@ impl Schedule {
         let intervals = items.iter().map(parse_interval).collect();
         let errors = reader.into_errors();
         match errors.is_empty() {
-            true => Ok(Self { json: golang::to_json(&node.to_value())?, intervals }),
+            true => Ok(Self { json: golang::encode_go_value_as_json(&node.to_value())?, intervals }),
             false => Err(errors.join("; ")),
         }
     }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedule_matches_recurring_intervals_and_rejects_invalid_input() {
+    fn silence_schedule_matches_recurring_intervals_and_rejects_invalid_input() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
         let contains = |text: &str| schedule.contains_timestamp(model::time::parse_rfc3339(text).unwrap());

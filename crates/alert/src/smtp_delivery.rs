@@ -88,7 +88,7 @@ async fn connect_and_submit_email(
         session.send_hello(&email.hello).await?;
     }
 
-    auth::authenticate_session(email, session).await?;
+    auth::authenticate_smtp_session(email, session).await?;
     let envelope = mail.message.envelope();
     let from = envelope.from().map_or("", AsRef::as_ref);
     let to: Vec<&str> = envelope.to().iter().map(AsRef::as_ref).collect();

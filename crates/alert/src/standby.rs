@@ -61,8 +61,8 @@ impl Standby {
         is_catching_up: bool,
         peers: impl Iterator<Item = (&'a str, bool)>,
     ) -> Self {
-        // The other regions learn only at their next poll that this one has caught up, and keep
-        // notifying until then.
+        // Rank this region last for one more poll after it has caught up: the other regions learn
+        // of that only at their next poll, and keep sending the notifications until then.
         let ranks_last = is_catching_up || self.is_catching_up;
         let is_ahead = |(name, is_behind): &(&str, bool)| {
             own_name.is_none_or(|own_name| (*is_behind, *name) < (ranks_last, own_name))
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn returning_region_stays_on_standby_for_one_poll_after_catching_up() {
+    fn recovered_region_defers_alert_notifications_for_one_more_poll_after_catching_up() {
         let mut eu = Standby::default();
         let delays = [true, false, false].map(|is_catching_up| {
             eu = eu.rank_among_polled_regions(Some("eu"), is_catching_up, [("us", false)].into_iter());

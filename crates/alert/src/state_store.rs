@@ -70,8 +70,9 @@ pub enum WriteError {
     Failed(String),
 }
 
-/// A store wrapper that tracks when the lease was last confirmed, because a process that was frozen
-/// cannot otherwise detect that another node has taken over.
+/// Wraps the store of the alerting state, and tracks when this node last confirmed that it holds
+/// the alerting lease. A process that was frozen cannot otherwise detect that another node has
+/// taken over.
 pub(crate) struct LeaseCheckedStore {
     inner: Arc<dyn AlertStateStore>,
     clock: Arc<dyn Clock>,
@@ -178,7 +179,8 @@ impl PendingChanges {
         Ok(())
     }
 
-    /// Discards the pending changes, which belong to an earlier term of the lease.
+    /// Discards the unpersisted changes to the alerting state, which date from an earlier period in
+    /// which this node held the alerting lease.
     pub(crate) async fn clear(&self) {
         self.0.lock().await.clear();
     }

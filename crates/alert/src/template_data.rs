@@ -13,9 +13,9 @@ pub(crate) static KV: Kind = Kind {
     name: "template.KV",
     underlying: "map[string]string",
     methods: &[
-        ("SortedPairs", &[], |kv, _| Ok(sorted_pairs(kv))),
-        ("Names", &[], |kv, _| Ok(collect_field_of_label_pairs(&sorted_pairs(kv), "Name"))),
-        ("Values", &[], |kv, _| Ok(collect_field_of_label_pairs(&sorted_pairs(kv), "Value"))),
+        ("SortedPairs", &[], |kv, _| Ok(sort_label_pairs_alertname_first(kv))),
+        ("Names", &[], |kv, _| Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Name"))),
+        ("Values", &[], |kv, _| Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Value"))),
         ("Remove", &[Param::Of(&STRINGS)], |kv, args| {
             let mut entries = kv.as_map_entries().cloned().unwrap_or_default();
             for name in args[0].as_list_items().unwrap_or_default() {
@@ -23,9 +23,9 @@ pub(crate) static KV: Kind = Kind {
             }
             Ok(Value::new_map(&KV, entries))
         }),
-        ("String", &[], |kv, _| Ok(format_pairs(&sorted_pairs(kv)).into())),
+        ("String", &[], |kv, _| Ok(format_pairs(&sort_label_pairs_alertname_first(kv)).into())),
     ],
-    string_method: Some(|kv| format_pairs(&sorted_pairs(kv))),
+    string_method: Some(|kv| format_pairs(&sort_label_pairs_alertname_first(kv))),
     has_string_elements: true,
 };
 
@@ -35,8 +35,8 @@ static PAIRS: Kind = Kind {
     name: "template.Pairs",
     underlying: "[]template.Pair",
     methods: &[
-        ("Names", &[], |pairs, _| Ok(collect_field_of_label_pairs(pairs, "Name"))),
-        ("Values", &[], |pairs, _| Ok(collect_field_of_label_pairs(pairs, "Value"))),
+        ("Names", &[], |pairs, _| Ok(collect_label_names_or_values(pairs, "Name"))),
+        ("Values", &[], |pairs, _| Ok(collect_label_names_or_values(pairs, "Value"))),
         ("String", &[], |pairs, _| Ok(format_pairs(pairs).into())),
     ],
     string_method: Some(format_pairs),
@@ -62,8 +62,8 @@ static ALERTS: Kind = Kind {
     name: "template.Alerts",
     underlying: "[]template.Alert",
     methods: &[
-        ("Firing", &[], |alerts, _| Ok(filter_by_status(alerts, "firing"))),
-        ("Resolved", &[], |alerts, _| Ok(filter_by_status(alerts, "resolved"))),
+        ("Firing", &[], |alerts, _| Ok(filter_alerts_by_status(alerts, "firing"))),
+        ("Resolved", &[], |alerts, _| Ok(filter_alerts_by_status(alerts, "resolved"))),
     ],
     string_method: None,
     has_string_elements: false,
@@ -72,7 +72,7 @@ static ALERTS: Kind = Kind {
 static DATA: Kind = Kind::new_type_without_methods("*template.Data", false);
 
 /// Returns the pairs of `kv` sorted by name, with `alertname` first.
-fn sorted_pairs(kv: &Value) -> Value {
+fn sort_label_pairs_alertname_first(kv: &Value) -> Value {
     let mut entries: Vec<(&String, &Value)> = kv.as_map_entries().into_iter().flatten().collect();
     entries.sort_by_key(|(name, _)| (*name != "alertname", *name));
     let pair = |(name, value): (&String, &Value)| {
@@ -84,7 +84,7 @@ fn sorted_pairs(kv: &Value) -> Value {
     Value::new_list(&PAIRS, entries.into_iter().map(pair).collect())
 }
 
-fn collect_field_of_label_pairs(pairs: &Value, name: &str) -> Value {
+fn collect_label_names_or_values(pairs: &Value, name: &str) -> Value {
     let items = pairs.as_list_items().unwrap_or_default();
     Value::new_list(&TEXTS, items.iter().filter_map(|pair| pair.get_struct_field(name).cloned()).collect())
 }
@@ -97,7 +97,7 @@ fn format_pairs(pairs: &Value) -> String {
     items.map(|pair| format!("{}={}", text(pair, "Name"), text(pair, "Value"))).collect::<Vec<_>>().join(", ")
 }
 
-fn filter_by_status(alerts: &Value, status: &str) -> Value {
+fn filter_alerts_by_status(alerts: &Value, status: &str) -> Value {
     let has_status =
         |alert: &&Value| alert.get_struct_field("Status").and_then(Value::as_text) == Some(status);
     Value::new_list(
@@ -166,7 +166,7 @@ impl TemplateData<'_> {
 
         let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut fields = vec![
-            ("Receiver", "receiver", quote_meta(self.receiver).into()),
+            ("Receiver", "receiver", escape_regex_metacharacters(self.receiver).into()),
             ("Status", "status", self.notification_status().into()),
             ("Alerts", "alerts", Value::new_list(&ALERTS, self.alerts.iter().map(alert_to_value).collect())),
             ("NotificationReason", "notification_reason", self.reason.into()),
@@ -183,7 +183,7 @@ impl TemplateData<'_> {
 
 /// Escapes regex metacharacters, like Go's `regexp.QuoteMeta`. Applied to the receiver name,
 /// because links use it as a regex filter.
-fn quote_meta(text: &str) -> String {
+fn escape_regex_metacharacters(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         if r"\.+*?()|[]{}^$".contains(c) {

@@ -25,7 +25,7 @@ const LIMITS: Limits = Limits { steps: 20_000_000, output: 4 << 20 };
 
 /// Checks that `text` is a valid template.
 pub(crate) fn check_template_syntax(text: &str) -> Result<(), TemplateError> {
-    if text.contains("{{") { golang::check_template("", text, &TemplateFunctions::default()) } else { Ok(()) }
+    if text.contains("{{") { golang::validate_template_syntax("", text, &TemplateFunctions::default()) } else { Ok(()) }
 }
 
 /// All templates that notifications may use.
@@ -103,7 +103,7 @@ impl NotificationTemplates {
         payload: &serde_json::Value,
     ) -> Result<String, String> {
         let renderer = self.new_renderer(
-            overlay::override_with_webhook_payload(&data.to_template_value(Vec::new()), payload),
+            overlay::override_template_data_with_webhook_payload(&data.to_template_value(Vec::new()), payload),
             data.now,
         );
         if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
@@ -168,14 +168,14 @@ impl Renderer<'_> {
                     Some(value) => value,
                 }
             }
-            Value::List(list) => Value::any_list(
+            Value::List(list) => Value::new_untyped_list(
                 list.items.iter().map(|item| self.render_nested_templates(item)).collect::<Result<_, _>>()?,
             ),
             Value::Map(map) => {
                 let render_entry = |(key, value): (&String, &Value)| {
                     Ok((self.render_text(key)?, self.render_nested_templates(value)?))
                 };
-                Value::any_map(map.entries.iter().map(render_entry).collect::<Result<_, String>>()?)
+                Value::new_untyped_map(map.entries.iter().map(render_entry).collect::<Result<_, String>>()?)
             }
             other => other.clone(),
         })
@@ -236,8 +236,8 @@ impl Functions for TemplateFunctions<'_> {
         };
 
         Ok(match name {
-            "toUpper" => golang::to_upper(text(0)).into(),
-            "toLower" => golang::to_lower(text(0)).into(),
+            "toUpper" => golang::uppercase_like_go(text(0)).into(),
+            "toLower" => golang::lowercase_like_go(text(0)).into(),
             "title" => golang::to_title_case(text(0), true).into(),
             "trimSpace" => text(0).trim().into(),
             "join" => {
@@ -245,7 +245,7 @@ impl Functions for TemplateFunctions<'_> {
                 words.iter().filter_map(Value::as_text).collect::<Vec<_>>().join(text(0)).into()
             }
             "match" => Value::Bool(regex(text(0))?.is_match(text(1))),
-            "reReplaceAll" => regexp::replace_all(&regex(text(0))?, text(2), text(1)).into(),
+            "reReplaceAll" => regexp::replace_all_regex_matches(&regex(text(0))?, text(2), text(1)).into(),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "safeUrl" => Value::Markup(Markup::Url, text(0).into()),
             "urlUnescape" => golang::query_unescape(text(0))?.into(),
@@ -266,20 +266,20 @@ impl Functions for TemplateFunctions<'_> {
             "toDate" => Value::Time(Time::parse(text(0), text(1)).unwrap_or(Time::ZERO)),
             "mustToDate" => Value::Time(Time::parse(text(0), text(1))?),
             "humanizeDuration" => {
-                humanize::humanize_duration(humanize::to_float(arguments.first().unwrap_or(&Value::Nil))?)
+                humanize::humanize_duration(humanize::template_value_to_float(arguments.first().unwrap_or(&Value::Nil))?)
                     .into()
             }
-            "toJson" => golang::to_json(arguments.first().unwrap_or(&Value::Nil))?.into(),
+            "toJson" => golang::encode_go_value_as_json(arguments.first().unwrap_or(&Value::Nil))?.into(),
             "base64encode" => URL_SAFE.encode(text(0)).into(),
             "base64decode" => golang::base64_url_decode(text(0))?.into(),
-            "list" => Value::any_list(arguments.to_vec()),
+            "list" => Value::new_untyped_list(arguments.to_vec()),
             "append" => {
                 let (list, more) = match arguments {
                     [Value::List(list), more @ ..] => (list.items.as_slice(), more),
                     [Value::Nil, more @ ..] => (&[][..], more),
                     _ => return Err("append requires a list".into()),
                 };
-                Value::any_list([list, more].concat())
+                Value::new_untyped_list([list, more].concat())
             }
             "dict" => {
                 if !arguments.len().is_multiple_of(2) {
@@ -289,7 +289,7 @@ impl Functions for TemplateFunctions<'_> {
                     [Value::Text(key), value] => Ok((key.to_string(), value.clone())),
                     _ => Err("dict keys must be strings".to_owned()),
                 };
-                Value::any_map(arguments.chunks(2).map(pair).collect::<Result<_, _>>()?)
+                Value::new_untyped_map(arguments.chunks(2).map(pair).collect::<Result<_, _>>()?)
             }
             _ => return Err(format!("{name} is not known")),
         })
@@ -420,11 +420,11 @@ mod tests {
     fn rendered_payload_strings_are_parsed_as_yaml() {
         let templates = NotificationTemplates::new([]).unwrap();
         let renderer = templates.new_renderer(Value::Nil, 0);
-        let payload = golang::yaml::parse(
+        let payload = golang::yaml::parse_yaml_document(
             r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['{x: z, 1: omitted}', '[a] b'], n: 3}"#,
         )
         .unwrap();
         let rendered = renderer.render_nested_templates(&payload.to_value()).unwrap();
-        assert_eq!(golang::to_json(&rendered).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
+        assert_eq!(golang::encode_go_value_as_json(&rendered).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
     }
 }

@@ -84,11 +84,11 @@ impl TenantConfig {
         transport: Arc<dyn Transport>,
         firewall: Firewall,
     ) -> Self {
-        fn prefix_route_ids(route: &mut Route, tenant: &TenantId) {
+        fn prefix_route_ids_with_tenant(route: &mut Route, tenant: &TenantId) {
             (route.id, route.key) = (format!("{tenant}/{}", route.id), format!("{tenant}/{}", route.key));
-            route.routes.iter_mut().for_each(|child| prefix_route_ids(child, tenant));
+            route.routes.iter_mut().for_each(|child| prefix_route_ids_with_tenant(child, tenant));
         }
-        prefix_route_ids(&mut config.route, tenant);
+        prefix_route_ids_with_tenant(&mut config.route, tenant);
         Self { tenant: tenant.clone(), config, templates: Arc::new(templates), transport, firewall }
     }
 }

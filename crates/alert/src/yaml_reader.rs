@@ -245,7 +245,7 @@ impl<'n> MappingReader<'n> {
     pub(crate) fn read_url(&mut self, key: &str) -> Option<String> {
         self.take_non_null_value(key)?;
         let text = self.read_string(key)?;
-        if let Err(error) = check_url(&text) {
+        if let Err(error) = validate_http_url(&text) {
             self.report_error(key, error);
         }
         Some(text)
@@ -286,7 +286,7 @@ impl<'n> MappingReader<'n> {
                     self.report_error(key, "invalid template syntax")
                 }
                 url if url.contains("{{") => {}
-                url => check_url(url).unwrap_or_else(|error| self.report_error(key, error)),
+                url => validate_http_url(url).unwrap_or_else(|error| self.report_error(key, error)),
             }
         }
         source
@@ -305,13 +305,13 @@ impl<'n> MappingReader<'n> {
 pub(crate) const AUTHORIZATION_KEYS: [&str; 3] = ["authorization", "bearer_token", "bearer_token_file"];
 
 /// Validates a URL as Alertmanager does. The error messages do not show the URL.
-fn check_url(text: &str) -> Result<(), String> {
+fn validate_http_url(text: &str) -> Result<(), String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return Err("unsupported scheme \"\" for URL".into());
     };
     let scheme = scheme.to_ascii_lowercase();
     if !matches!(scheme.as_str(), "http" | "https") {
-        return Err(format!("unsupported scheme {} for URL", golang::quote(&scheme)));
+        return Err(format!("unsupported scheme {} for URL", golang::quote_go_string(&scheme)));
     }
     if rest.is_empty() || rest.starts_with(['/', '?', '#']) {
         return Err("missing host for URL".into());

@@ -76,7 +76,7 @@ impl Notifications {
         topics.insert(topic, texts);
     }
 
-    /// Returns the active notifications, oldest first.
+    /// Returns the active notification banners of the web UI, oldest first.
     pub fn list_active_banners(&self) -> Vec<Notification> {
         self.list.lock().clone()
     }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn streams_are_bounded_and_end_at_shutdown() {
+    async fn ui_notification_streams_are_limited_in_number_and_end_at_shutdown() {
         let notifications = Notifications::default();
         notifications.set_banner_active("a", true, 1);
         let mut open: Vec<_> =

@@ -3,7 +3,7 @@
 
 pub(crate) mod chunked;
 
-use model::histogram::exponential_bound;
+use model::histogram::exponential_bucket_upper_bound;
 use model::{Histogram, Labels, number};
 use query::{HistogramPoint, Point, Sample, SampleValue, Series};
 
@@ -14,7 +14,7 @@ const ELEMENT_BYTES: usize = 40;
 #[inline]
 pub(crate) fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
-    if needs_no_escaping(text.as_bytes()) {
+    if needs_no_json_escaping(text.as_bytes()) {
         out.push_str(text);
     } else {
         push_json_escaped(out, text);
@@ -24,7 +24,7 @@ pub(crate) fn push_json_string(out: &mut String, text: &str) {
 
 /// Returns whether no byte needs JSON escaping. Checks eight bytes at a time.
 #[inline]
-fn needs_no_escaping(bytes: &[u8]) -> bool {
+fn needs_no_json_escaping(bytes: &[u8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
     let any_below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES * 0x80);
     let is_plain = |word: &[u8; 8]| {
@@ -88,9 +88,9 @@ pub(crate) fn push_json_array<T>(
 
 /// Appends a label set as a JSON object.
 pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
-    // One scan of the encoded label set for bytes that need escaping is faster than one scan per
-    // string. The scan also counts the length bytes between the strings, which are subtracted
-    // below.
+    // One scan of the encoded label set for bytes that need JSON escaping is faster than one scan
+    // per string. The encoding's length prefixes can look like such bytes too, so they are
+    // subtracted from the count below.
     let needs_escape = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
     // Count the bytes to escape in chunks whose total fits into a `u8`, so that the compiler
     // vectorizes the sum.
@@ -157,13 +157,13 @@ pub(crate) fn push_unsigned(out: &mut String, value: u64) {
 /// Appends a sample value as a JSON string, as Prometheus encodes it.
 pub(crate) fn push_sample_value(out: &mut String, value: f64) {
     out.push('"');
-    push_float(out, value);
+    push_formatted_float_fast(out, value);
     out.push('"');
 }
 
-/// Appends the same text as [`number::push_api_float`], but is several times faster for numbers
+/// Appends the same text as [`number::append_float_in_api_format`], but is several times faster for numbers
 /// with a fraction. Sample values make up most of a response.
-fn push_float(out: &mut String, value: f64) {
+fn push_formatted_float_fast(out: &mut String, value: f64) {
     // Fast path: most counters are integers of moderate size.
     let whole = value as i64;
     if whole as f64 == value && whole.unsigned_abs() < 1 << 53 && (whole != 0 || value.is_sign_positive()) {
@@ -184,10 +184,10 @@ fn push_float(out: &mut String, value: f64) {
         }
     }
 
-    number::push_api_float(out, value);
+    number::append_float_in_api_format(out, value);
 }
 
-fn push_point(out: &mut String, point: &Point) {
+fn push_float_point_json(out: &mut String, point: &Point) {
     out.push('[');
     push_timestamp(out, point.timestamp);
     out.push(',');
@@ -203,13 +203,13 @@ fn push_histogram_point(out: &mut String, point: &HistogramPoint) {
     out.push(']');
 }
 
-fn push_sample(out: &mut String, sample: &Sample) {
+fn push_vector_sample_json(out: &mut String, sample: &Sample) {
     out.push_str(r#"{"metric":"#);
     push_labels(out, &sample.labels);
     match &sample.value {
         SampleValue::Float(value) => {
             out.push_str(r#","value":"#);
-            push_point(out, &Point { timestamp: sample.timestamp, value: *value });
+            push_float_point_json(out, &Point { timestamp: sample.timestamp, value: *value });
         }
         SampleValue::Histogram(histogram) => {
             out.push_str(r#","histogram":"#);
@@ -220,13 +220,13 @@ fn push_sample(out: &mut String, sample: &Sample) {
     out.push('}');
 }
 
-fn push_series(out: &mut String, series: &Series) {
+fn push_matrix_series_json(out: &mut String, series: &Series) {
     out.push_str(r#"{"metric":"#);
     push_labels(out, &series.labels);
     if !series.floats.is_empty() {
         out.reserve(series.floats.len() * ELEMENT_BYTES);
         out.push_str(r#","values":"#);
-        push_json_array(out, &series.floats, push_point);
+        push_json_array(out, &series.floats, push_float_point_json);
     }
     if !series.histograms.is_empty() {
         out.push_str(r#","histograms":"#);
@@ -270,7 +270,7 @@ fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f6
     if histogram.has_custom_buckets() {
         let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
         let bound = |index: i64| usize::try_from(index).ok().and_then(|i| bounds.get(i)).copied();
-        for (index, count) in buckets_with_indexes(&histogram.positive_spans, &histogram.positive_buckets) {
+        for (index, count) in histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets) {
             let lower =
                 if index == 0 { f64::NEG_INFINITY } else { bound(index - 1).unwrap_or(f64::INFINITY) };
             let upper = bound(index).unwrap_or(f64::INFINITY);
@@ -284,20 +284,20 @@ fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f6
     // Buckets that overlap the zero bucket are clipped at its threshold.
     let clip = |bound: f64| bound.max(width);
     let negative: Vec<(i64, f64)> =
-        buckets_with_indexes(&histogram.negative_spans, &histogram.negative_buckets).collect();
+        histogram_bucket_indexes_and_counts(&histogram.negative_spans, &histogram.negative_buckets).collect();
     for (index, count) in negative.into_iter().rev() {
-        visit(1, -exponential_bound(index, schema), -clip(exponential_bound(index - 1, schema)), count);
+        visit(1, -exponential_bucket_upper_bound(index, schema), -clip(exponential_bucket_upper_bound(index - 1, schema)), count);
     }
 
     if histogram.zero_count > 0.0 {
         visit(3, -width, width, histogram.zero_count);
     }
-    for (index, count) in buckets_with_indexes(&histogram.positive_spans, &histogram.positive_buckets) {
-        visit(0, clip(exponential_bound(index - 1, schema)), exponential_bound(index, schema), count);
+    for (index, count) in histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets) {
+        visit(0, clip(exponential_bucket_upper_bound(index - 1, schema)), exponential_bucket_upper_bound(index, schema), count);
     }
 }
 
-fn buckets_with_indexes<'a>(
+fn histogram_bucket_indexes_and_counts<'a>(
     spans: &'a [model::histogram::Span],
     buckets: &'a [f64],
 ) -> impl Iterator<Item = (i64, f64)> + 'a {
@@ -344,8 +344,8 @@ mod tests {
             for value in [f64::from_bits(bits), small, f64::from(cents) / 100.0, f64::from(cents), f64::from(cents) * 1e14] {
                 let mut fast = String::new();
                 let mut plain = String::new();
-                push_float(&mut fast, value);
-                number::push_api_float(&mut plain, value);
+                push_formatted_float_fast(&mut fast, value);
+                number::append_float_in_api_format(&mut plain, value);
                 prop_assert_eq!(fast, plain);
             }
         }
@@ -355,11 +355,11 @@ mod tests {
             pairs in prop::collection::btree_map("[a-z]{1,40}|[a\"]{2}", "[a-zé]{1,140}|[a-z]{0,99}[\"\\\\\n\u{1}]", 0..6),
         ) {
             let labels = Labels::from_pairs(&pairs).unwrap();
-            prop_assert_eq!(encode_to_string(|out| push_labels(out, &labels)), serde_json::to_string(&pairs).unwrap());
+            prop_assert_eq!(capture_written_string(|out| push_labels(out, &labels)), serde_json::to_string(&pairs).unwrap());
         }
     }
 
-    pub(super) fn encode_to_string(write: impl FnOnce(&mut String)) -> String {
+    pub(super) fn capture_written_string(write: impl FnOnce(&mut String)) -> String {
         let mut out = String::new();
         write(&mut out);
         out
@@ -367,14 +367,14 @@ mod tests {
 
     #[test]
     fn strings_times_and_values_are_encoded_as_in_prometheus() {
-        assert_eq!(encode_to_string(|o| push_json_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
+        assert_eq!(capture_written_string(|o| push_json_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
 
         for (ms, expected) in
             [(0, "0"), (1_500, "1.500"), (-1, "-0.001"), (1_435_781_451_781, "1435781451.781")]
         {
-            assert_eq!(encode_to_string(|o| push_timestamp(o, ms)), expected);
+            assert_eq!(capture_written_string(|o| push_timestamp(o, ms)), expected);
         }
-        assert_eq!(encode_to_string(|o| push_timestamp(o, i64::MIN)), "-9223372036854775.808");
+        assert_eq!(capture_written_string(|o| push_timestamp(o, i64::MIN)), "-9223372036854775.808");
 
         for (value, expected) in [
             (1.0, "\"1\""),
@@ -387,7 +387,7 @@ mod tests {
             (123_456_789.125, "\"123456789.125\""),
             (-0.0, "\"-0\""),
         ] {
-            assert_eq!(encode_to_string(|o| push_sample_value(o, value)), expected);
+            assert_eq!(capture_written_string(|o| push_sample_value(o, value)), expected);
         }
     }
 
@@ -406,7 +406,7 @@ mod tests {
             ..Histogram::default()
         };
         assert_eq!(
-            encode_to_string(|o| push_histogram(o, &histogram)),
+            capture_written_string(|o| push_histogram(o, &histogram)),
             r#"{"count":"6","sum":"4.5","buckets":[[1,"-2","-1","3"],[3,"-0.001","0.001","1"],[0,"0.5","1","2"]]}"#
         );
 
@@ -419,7 +419,7 @@ mod tests {
             ..Histogram::default()
         };
         assert_eq!(
-            encode_to_string(|o| push_histogram(o, &custom)),
+            capture_written_string(|o| push_histogram(o, &custom)),
             r#"{"count":"3","sum":"0","buckets":[[3,"-Inf","5","1"],[0,"5","10","1"],[0,"10","+Inf","1"]]}"#
         );
     }

@@ -35,12 +35,12 @@ pub struct Parameter {
 }
 
 /// Declares an optional query parameter.
-pub(crate) const fn optional_param(name: &'static str, example: &'static str) -> Parameter {
+pub(crate) const fn optional_query_param(name: &'static str, example: &'static str) -> Parameter {
     Parameter { name, location: ParameterLocation::Query, required: false, example }
 }
 
 /// Declares a required query parameter.
-pub(crate) const fn required_param(name: &'static str, example: &'static str) -> Parameter {
+pub(crate) const fn required_query_param(name: &'static str, example: &'static str) -> Parameter {
     Parameter { name, location: ParameterLocation::Query, required: true, example }
 }
 

@@ -8,7 +8,7 @@ use crate::params::{parse_duration_ns, parse_time};
 
 /// Decodes a query string or form, and parses each value as a time and as a duration. Panics on a
 /// bug.
-pub fn fuzz_params(data: &[u8]) {
+pub fn fuzz_http_parameter_parsing(data: &[u8]) {
     let mut pairs = Vec::new();
     if let Err(error) = decode_form(data, &mut pairs) {
         assert!(error.http_status().is_client_error());

@@ -44,7 +44,7 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
 }
 
 /// Returns the regions that are missing from the result of the query with these options.
-pub(crate) fn missing_regions_of(options: &Options) -> MissingRegions {
+pub(crate) fn regions_missing_from_query_result(options: &Options) -> MissingRegions {
     options.missing_regions.clone().unwrap_or_default()
 }
 

@@ -131,7 +131,7 @@ impl Params {
         if text.is_empty() {
             return Ok(0);
         }
-        let value = atoi(text).map_err(|error| ApiError::invalid_parameter(name, error))?;
+        let value = parse_int_like_go_atoi(text).map_err(|error| ApiError::invalid_parameter(name, error))?;
         usize::try_from(value).map_err(|_| ApiError::invalid_parameter(name, "limit must be non-negative"))
     }
 
@@ -139,7 +139,7 @@ impl Params {
     pub(crate) fn parse_signed_int(&self, name: &str) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(-1),
-            text => atoi(text).map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
+            text => parse_int_like_go_atoi(text).map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
         }
     }
 
@@ -372,7 +372,7 @@ fn tenant_from_headers(headers: &http::HeaderMap) -> Result<Option<TenantId>, Ap
 }
 
 /// Parses an integer like Go's `strconv.Atoi`, with the same error messages.
-fn atoi(text: &str) -> Result<i64, String> {
+fn parse_int_like_go_atoi(text: &str) -> Result<i64, String> {
     let shown = truncate_for_message(text);
     text.parse::<i64>().map_err(|error| {
         let reason = match error.kind() {
@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_parse_as_in_prometheus() {
+    fn time_parameters_parse_as_in_prometheus() {
         let assert_parses_to =
             |text: &str, expected: Option<i64>| assert_eq!(parse_time(text).ok(), expected, "{text}");
         assert_parses_to("1435781451.781", Some(1_435_781_451_781));
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_parse_as_in_prometheus() {
+    fn duration_parameters_parse_as_in_prometheus() {
         let assert_parses_to =
             |text: &str, expected: Option<i64>| assert_eq!(parse_duration_ns(text).ok(), expected, "{text}");
         assert_parses_to("0.5", Some(500_000_000));
@@ -486,11 +486,11 @@ mod tests {
 
     #[test]
     fn integer_errors_match_go_messages() {
-        assert_eq!(atoi("x").unwrap_err(), "strconv.Atoi: parsing \"x\": invalid syntax");
+        assert_eq!(parse_int_like_go_atoi("x").unwrap_err(), "strconv.Atoi: parsing \"x\": invalid syntax");
         assert_eq!(
-            atoi("9223372036854775808").unwrap_err(),
+            parse_int_like_go_atoi("9223372036854775808").unwrap_err(),
             "strconv.Atoi: parsing \"9223372036854775808\": value out of range"
         );
-        assert_eq!(atoi("-1"), Ok(-1));
+        assert_eq!(parse_int_like_go_atoi("-1"), Ok(-1));
     }
 }

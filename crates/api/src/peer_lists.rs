@@ -18,13 +18,13 @@ pub trait HaPeers: Send + Sync {
     /// Returns the HA settings of `tenant` on this node.
     fn ha_config(&self, tenant: &TenantId) -> HaConfig;
 
-    /// Returns the output of [`export_ha_pairs`](crate::export_ha_pairs) from every node, including this one.
+    /// Returns the output of [`encode_ha_pair_statuses_as_json`](crate::export_ha_pairs) from every node, including this one.
     fn collect_ha_pairs_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 /// Decodes the responses of the nodes. Returns them by node, and a warning for each node without a
 /// valid response.
-pub(crate) fn decode_node_responses<T: serde::de::DeserializeOwned>(
+pub(crate) fn decode_status_lists_from_nodes<T: serde::de::DeserializeOwned>(
     nodes: Vec<NodeResponse>,
     list_name: &str,
 ) -> (Vec<(String, T)>, Vec<String>) {

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_waits_only_for_reads_of_the_same_regions() {
+    fn remote_read_concurrency_limit_is_separate_per_set_of_regions() {
         let permits = ReadPermits::new(1);
         let read = |region: &str| permits.acquire_read_permit(vec![region.to_owned()]).now_or_never();
         let slow = read("lab");

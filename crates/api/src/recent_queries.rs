@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_and_frequent_queries_are_not_evicted_but_expire() {
+    fn slow_and_frequent_queries_stay_in_full_query_statistics_until_they_expire() {
         let recent = RecentQueries::default();
         let record = |query: &str, max_microseconds| {
             let cost = QueryCost { count: 1, max_microseconds, ..QueryCost::default() };

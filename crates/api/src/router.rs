@@ -16,7 +16,7 @@ use http::request::Parts;
 use http::{StatusCode, header};
 
 use crate::endpoints::{
-    Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_param, render_openapi,
+    Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_query_param, render_openapi,
 };
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
@@ -50,7 +50,7 @@ pub fn build_router(state: ApiState) -> Router {
         .into_parts()
         .1
         .layer(gate.clone())
-        .merge(ungated_routes().into_parts().1)
+        .merge(routes_served_before_ready().into_parts().1)
         .merge(ui::asset_router(&state));
     let prefixed = if prefix.is_empty() { served } else { nest_routes_under_prefix(&prefix, served) };
     // The gRPC routes are served without the route prefix, because a gRPC client cannot add one to
@@ -60,10 +60,10 @@ pub fn build_router(state: ApiState) -> Router {
         .fallback(redirect_to_clean_path_or_404)
         .layer(middleware::from_fn_with_state(
             Arc::clone(&state),
-            region::validate_frontend_and_identify_cluster,
+            region::validate_frontend_request_and_add_cluster_id_header,
         ))
         .layer(middleware::from_fn_with_state(guard, admission::admission_middleware))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::apply_response_headers))
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::add_cors_gzip_and_nosniff))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::record_request_metrics))
         .with_state(state)
 }
@@ -72,7 +72,7 @@ pub fn build_router(state: ApiState) -> Router {
 /// web UI are not included.
 pub fn all_http_endpoints() -> Vec<Endpoint> {
     let mut endpoints = readiness_gated_routes().into_parts().0;
-    endpoints.extend(ungated_routes().into_parts().0);
+    endpoints.extend(routes_served_before_ready().into_parts().0);
     endpoints
 }
 
@@ -148,7 +148,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             INSTANT,
             ResponseMedia::Json,
             "Evaluates an instant query",
-            route_get_or_post(query::instant_query),
+            route_get_or_post(query::serve_instant_query),
         )
         .add_route(
             "/api/v1/query_range",
@@ -156,7 +156,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             RANGE,
             ResponseMedia::Json,
             "Evaluates a range query",
-            route_get_or_post(query::query_range),
+            route_get_or_post(query::serve_range_query),
         )
         .add_route(
             "/api/v1/query_exemplars",
@@ -180,7 +180,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Bytes,
             "Internal endpoint that a multi-region frontend queries",
-            post(region::serve_region_query).get(region::probe_region),
+            post(region::serve_query_from_multi_region_frontend).get(region::probe_region),
         )
         .add_route(
             "/api/v1/format_query",
@@ -473,15 +473,15 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
         .add_route(
             "/api/v1/status/rejections",
             GET,
-            const { &[optional_param("all_tenants", "true")] },
+            const { &[optional_query_param("all_tenants", "true")] },
             ResponseMedia::Json,
             "Rejected writes and interleaved samples, of all nodes",
-            get(crate::handlers::rejected_writes::list_rejections),
+            get(crate::handlers::rejected_writes::list_rejected_writes),
         )
         .add_route(
             "/api/v1/status/ha",
             GET,
-            const { &[optional_param("all_tenants", "true")] },
+            const { &[optional_query_param("all_tenants", "true")] },
             ResponseMedia::Json,
             "HA pairs with their active replica and last failover",
             get(crate::handlers::ha::list_ha_pairs),
@@ -500,7 +500,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Json,
             "TSDB blocks: always empty",
-            get(unimplemented::serve_empty_block_list),
+            get(unimplemented::serve_empty_tsdb_block_list),
         )
         .add_route(
             "/api/v1/status/self_metrics",
@@ -545,7 +545,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             OWN_REGION_ONLY,
             ResponseMedia::Json,
             "Pending and firing alerts; also the tenant's Alertmanager configuration, as in Mimir",
-            get(tenant_config::get_config_or_alerts)
+            get(tenant_config::serve_alertmanager_config_or_alert_list)
                 .post(tenant_config::set_tenant_config)
                 .delete(tenant_config::delete_tenant_config),
         )
@@ -689,7 +689,7 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
 }
 
 /// Returns the routes that are also served during startup and shutdown.
-fn ungated_routes() -> RouteTable {
+fn routes_served_before_ready() -> RouteTable {
     let table = add_cluster_routes(RouteTable::with_path_prefix(""))
         .with_access_scope(AccessScope::TenantRead)
         .add_route(
@@ -739,7 +739,7 @@ fn ungated_routes() -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Empty,
             "Reloads the configuration (--web.enable-lifecycle)",
-            route_post_or_put(management::reload_config).get(management::reject_non_post_or_put),
+            route_post_or_put(management::reload_config).get(management::reject_method_other_than_post_or_put),
         )
         .add_route(
             "/-/quit",
@@ -747,7 +747,7 @@ fn ungated_routes() -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
-            route_post_or_put(management::request_shutdown).get(management::reject_non_post_or_put),
+            route_post_or_put(management::request_shutdown).get(management::reject_method_other_than_post_or_put),
         )
         .add_route(
             "/metrics",

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use futures::{StreamExt as _, stream};
 use model::Failure;
 
-use crate::manifest::{BACKUPS, Header, backup_name_from_key, backup_name_prefix, manifest_key};
+use crate::manifest::{BACKUPS, Header, backup_name_from_key, backup_name_prefix, backup_manifest_key};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
@@ -93,7 +93,8 @@ impl Catalog {
             if header.sequence > 0 {
                 return (header.sequence, true, header.running_predecessors, String::new(), name.clone());
             }
-            // A backup cannot have begun after its manifest was stored.
+            // The backup's name gives its start time, which a wrong clock may have put in the
+            // future. Cap it at the time at which the manifest was stored.
             let began = backup_name_prefix(*modified_ms).min(name.clone());
             (successors.get(name).copied().unwrap_or(u64::MAX), false, 0, began, name.clone())
         });
@@ -115,7 +116,7 @@ impl Catalog {
     pub(crate) fn log_corrupt_manifests(&self) {
         for (name, reason) in &self.corrupt {
             tracing::warn!(
-                key = manifest_key(name),
+                key = backup_manifest_key(name),
                 reason,
                 "ignoring a corrupt manifest; repair or delete it"
             );

@@ -10,10 +10,10 @@ use replication::{RestoreDir, RestoreMode, RestorePart};
 use storage::{IncomingState, StorageError, Subject};
 
 use crate::catalog::Catalog;
-use crate::manifest::{Content, GroupManifest, Manifest, day_file_part_size, manifest_key};
+use crate::manifest::{Content, GroupManifest, Manifest, day_file_part_size, backup_manifest_key};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
-use crate::verify::is_intact_snapshot_piece;
+use crate::verify::is_intact_backup_record_batch;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
 /// The maximum number of attempts to open the newest backup, which may be pruned before the restore
@@ -108,7 +108,7 @@ impl Download<'_, '_> {
     }
 
     fn invalid_manifest_error(&self, reason: &str) -> Failure {
-        self.repository.operation_error("decode", &manifest_key(&self.progress.name), &reason)
+        self.repository.operation_error("decode", &backup_manifest_key(&self.progress.name), &reason)
     }
 
     async fn restore_raft_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
@@ -167,8 +167,8 @@ impl Download<'_, '_> {
         Ok(())
     }
 
-    /// Downloads the objects of a Raft group and stages them in `incoming`. Returns the corrupt or
-    /// missing day files and record pieces that were skipped.
+    /// Downloads the backup objects of a Raft group and stages them in `incoming`. Returns the day
+    /// files and the pieces of database records that were skipped as corrupt or missing.
     async fn download_backup_objects(
         &mut self,
         manifest: &GroupManifest,
@@ -208,7 +208,7 @@ impl Download<'_, '_> {
     }
 
     async fn skip_corrupt_object_or_fail(&mut self, content: Content) -> Result<(), Failure> {
-        let reason = if self.repository.get_object(&manifest_key(&self.progress.name)).await?.is_none() {
+        let reason = if self.repository.get_object(&backup_manifest_key(&self.progress.name)).await?.is_none() {
             "the backup was deleted during the restore"
         } else if self.options.skip_corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing");
@@ -228,7 +228,7 @@ fn stage_backup_object_if_intact(
     bytes: &[u8],
 ) -> Result<bool, StorageError> {
     match content {
-        Content::Records(_, hash) if is_intact_snapshot_piece(bytes, hash) => {
+        Content::Records(_, hash) if is_intact_backup_record_batch(bytes, hash) => {
             incoming.receive_snapshot_piece(bytes).map(|_| true)
         }
         Content::DayFile(_, id) if bytes.len() as u64 == day_file_part_size(id, offset) => {

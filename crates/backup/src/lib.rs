@@ -60,7 +60,8 @@ pub struct BackupProgress {
     pub skipped: Vec<String>,
 }
 
-/// A progress callback, called after each object.
+/// A callback that receives the progress of a backup or restore after each object in the backup
+/// storage is processed.
 pub type OnProgress<'a> = dyn FnMut(&BackupProgress) + Send + 'a;
 
 impl fmt::Display for BackupProgress {

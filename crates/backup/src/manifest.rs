@@ -52,8 +52,8 @@ pub(crate) struct Header {
     /// existed when this backup began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,
-    /// The position in the range of object hashes at which the next backup resumes verifying the
-    /// repository's stored objects.
+    /// Each backup verifies a part of the repository's objects, selected by content hash. This is
+    /// the position in the hash range at which the next backup continues.
     #[serde(default)]
     pub(crate) verify_position: u32,
 }
@@ -129,11 +129,11 @@ pub(crate) fn is_generated_backup_name(name: &str) -> bool {
     name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000.000Z")
 }
 
-pub(crate) fn manifest_key(name: &str) -> String {
+pub(crate) fn backup_manifest_key(name: &str) -> String {
     format!("{BACKUPS}/{name}.json")
 }
 
-/// Extracts the backup name from a key built by [`manifest_key`].
+/// Extracts the backup name from a key built by [`backup_manifest_key`].
 pub(crate) fn backup_name_from_key(key: &str) -> Option<&str> {
     key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
 }
@@ -186,7 +186,7 @@ impl Content {
 
     /// Returns the byte offset of the first repository object of this day file or these snapshot
     /// records that is missing from the listing `stored` or has the wrong size.
-    pub(crate) fn first_missing_object_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
+    pub(crate) fn first_missing_backup_object_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
         self.object_keys_and_offsets().into_iter().find_map(|(key, offset)| {
             let size = stored.get(&key).map_or(0, |object| object.size);
             let is_missing = match self {
@@ -198,7 +198,7 @@ impl Content {
     }
 
     pub(crate) fn is_completely_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
-        self.first_missing_object_offset(stored).is_none()
+        self.first_missing_backup_object_offset(stored).is_none()
     }
 }
 
@@ -261,7 +261,7 @@ impl Manifest {
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
         self.checksum.clear();
-        self.checksum = compute_checksum(&serde_json::to_string_pretty(&self)?);
+        self.checksum = compute_manifest_checksum(&serde_json::to_string_pretty(&self)?);
         serde_json::to_vec_pretty(&self)
     }
 
@@ -270,7 +270,7 @@ impl Manifest {
         let json: serde_json::Value = serde_json::from_str(text).map_err(corrupt)?;
         if json["checksum"]
             .as_str()
-            .is_some_and(|stated| stated != compute_checksum(&text.replacen(stated, "", 1)))
+            .is_some_and(|stated| stated != compute_manifest_checksum(&text.replacen(stated, "", 1)))
         {
             return Err(ManifestError::Corrupt("its content does not match its checksum".to_owned()));
         }
@@ -282,6 +282,6 @@ impl Manifest {
     }
 }
 
-fn compute_checksum(text: &str) -> String {
+fn compute_manifest_checksum(text: &str) -> String {
     format!("{:016x}", xxh3_64(text.as_bytes()))
 }

@@ -98,7 +98,7 @@ impl Marker {
 
     /// Lists the marker keys and activities of the other running processes.
     pub(crate) async fn list_markers_of_other_processes(&self) -> Result<Vec<(String, Activity)>, Failure> {
-        list_running_markers(&self.repository, &self.key).await
+        list_markers_of_running_backup_operations(&self.repository, &self.key).await
     }
 
     pub(crate) async fn delete_marker(self) {
@@ -127,7 +127,7 @@ async fn renew_marker_periodically(repository: Repository, key: String, content:
 /// Lists the markers of running processes, and deletes the markers of dead processes. `recent_key`
 /// is excluded from the result. It names a recently written object, whose modification time serves
 /// as the storage's current time.
-pub(crate) async fn list_running_markers(
+pub(crate) async fn list_markers_of_running_backup_operations(
     repository: &Repository,
     recent_key: &str,
 ) -> Result<Vec<(String, Activity)>, Failure> {
@@ -138,11 +138,11 @@ pub(crate) async fn list_running_markers(
     let mut current_notes = Vec::new();
     for (key, object) in &objects {
         let Some(activity) = Activity::from_marker_key(key) else { continue };
-        let looks_expired = recent_ms.is_some_and(|recent_ms| is_expired_at(object, recent_ms));
-        if looks_expired && is_marker_abandoned(repository, key, object, &objects).await? {
+        let looks_expired = recent_ms.is_some_and(|recent_ms| is_backup_marker_expired_at(object, recent_ms));
+        if looks_expired && is_backup_marker_abandoned(repository, key, object, &objects).await? {
             delete_object_or_warn(repository, key).await;
         } else {
-            current_notes.push(marker_expiry_note_key(key, object));
+            current_notes.push(key_of_backup_marker_expiry_record(key, object));
             running.push((key.clone(), activity));
         }
     }
@@ -155,29 +155,29 @@ pub(crate) async fn list_running_markers(
 
 /// Returns whether a marker is expired at `time_ms`. Markers from the future expire too. Otherwise
 /// they would outlive their process by as much as the clock was set back.
-fn is_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
+fn is_backup_marker_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
     Duration::from_millis(time_ms.abs_diff(marker.modified_ms)) > MARKER_EXPIRY
 }
 
 /// Returns the key of the object that records that a marker looks expired (its expiry note). The
 /// key includes the marker's modification time, so that a renewal invalidates the note.
-fn marker_expiry_note_key(key: &str, marker: &ObjectInfo) -> String {
+fn key_of_backup_marker_expiry_record(key: &str, marker: &ObjectInfo) -> String {
     format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
 }
 
-/// Returns whether a marker that looks expired has also outlasted the grace period. The first call
-/// writes the expiry note, which starts that period.
-async fn is_marker_abandoned(
+/// Returns whether the marker object of a backup operation has looked expired for the whole grace
+/// period. The first call starts that period by writing an object that records the expiry.
+async fn is_backup_marker_abandoned(
     repository: &Repository,
     key: &str,
     marker: &ObjectInfo,
     listed: &BTreeMap<String, ObjectInfo>,
 ) -> Result<bool, Failure> {
-    let note_key = marker_expiry_note_key(key, marker);
-    if let Some(note) = listed.get(&note_key).filter(|note| is_expired_at(marker, note.modified_ms)) {
-        // Read the object storage's current time from a newly written probe object, because its
-        // clock may have been set back between the writes of an older object and of the note that
-        // records the marker's expiry.
+    let note_key = key_of_backup_marker_expiry_record(key, marker);
+    if let Some(note) = listed.get(&note_key).filter(|note| is_backup_marker_expired_at(marker, note.modified_ms)) {
+        // Read the object storage's current time from a newly written probe object. The
+        // modification time of an existing object is unreliable, because the storage's clock may
+        // have been set back since it was written.
         repository.put_object(CLOCK_PROBE, b"\n".to_vec()).await?;
         let current = repository.list_objects(BACKUPS).await?;
         delete_object_or_warn(repository, CLOCK_PROBE).await;

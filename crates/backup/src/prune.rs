@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name_from_key, manifest_key};
+use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name_from_key, backup_manifest_key};
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
@@ -37,7 +37,7 @@ impl Repository {
 
     async fn delete_old_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
         let backups = Catalog::read_backup_catalog(self).await?.backups;
-        // If the backup `latest` is missing, a newer backup has already pruned it.
+        // If the backup `latest` is missing, a newer backup's pruning has already deleted it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
         };
@@ -50,13 +50,13 @@ impl Repository {
         // some shards.
         old.retain(|entry| entry.header.sequence < *sequence);
 
-        let running = marker::list_running_markers(self, &manifest_key(latest)).await?;
+        let running = marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest)).await?;
         let mut deleted = Vec::new();
         for entry in old {
             if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {
                 tracing::warn!(backup = entry.name, "keeping an old backup while it is being restored");
             } else {
-                self.delete_object(&manifest_key(&entry.name)).await?;
+                self.delete_object(&backup_manifest_key(&entry.name)).await?;
                 deleted.push(entry.name.clone());
             }
         }
@@ -82,11 +82,12 @@ impl Repository {
                 StoredManifest::Intact(manifest) => used.extend(
                     manifest.day_files_and_snapshot_records().iter().map(|content| content.content_hash()),
                 ),
-                // A corrupt manifest may reference any object. The read may also have been faulty,
-                // or an intact earlier version may exist.
+                // Delete no objects, because a corrupt backup manifest may reference any of them
+                // and may still be recoverable: the read may have been faulty, or an intact earlier
+                // version may exist.
                 StoredManifest::Corrupt { reason, .. } => {
                     tracing::warn!(
-                        key = manifest_key(&name),
+                        key = backup_manifest_key(&name),
                         reason,
                         "no object is deleted until this corrupt manifest is repaired or deleted"
                     );
@@ -126,8 +127,8 @@ impl Repository {
         Ok(())
     }
 
-    /// Returns the marker key or name of a backup or restore that may need objects beyond those
-    /// referenced by `backups`.
+    /// Finds a concurrent backup or restore that may need objects beyond those referenced by
+    /// `backups`. Returns the key of the marker object that announces it, or the backup's name.
     async fn find_concurrent_backup_or_restore(
         &self,
         marker: &Marker,
@@ -141,8 +142,8 @@ impl Repository {
             }
         }
 
-        // List the manifests again: a listing is not atomic, so a single listing could miss both
-        // the marker and the manifest of a backup that is just finishing.
+        // List the backup manifests again: a listing is not atomic, so a single listing could miss
+        // both the in-progress marker and the manifest of a backup that is just finishing.
         Ok(self.list_manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
     }
 }

@@ -10,7 +10,7 @@ use model::Failure;
 
 use crate::catalog::Catalog;
 use crate::destination::Destination;
-use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_backup_name, manifest_key};
+use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_backup_name, backup_manifest_key};
 use crate::s3::S3Store;
 use crate::store::{DirectoryStore, ObjectInfo, Store};
 
@@ -89,10 +89,10 @@ impl Repository {
         self.store.delete(key).await.map_err(|error| self.operation_error("delete", key, &error))
     }
 
-    /// Reads the manifest of backup `name`. Fails if it has a newer format version, since its
-    /// objects are then unknown and must not be pruned.
+    /// Reads the manifest of backup `name`. Fails if it has a newer format version: this binary
+    /// then cannot tell which stored objects the backup needs, so it must not prune any.
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
-        let key = manifest_key(name);
+        let key = backup_manifest_key(name);
         let Some(bytes) = self.get_object(&key).await? else { return Ok(StoredManifest::Missing) };
         let text = String::from_utf8_lossy(&bytes);
 
@@ -107,14 +107,14 @@ impl Repository {
                 &format!("it has version {version}, and this binary reads {VERSION}"),
             )),
             Err(ManifestError::Corrupt(reason)) => {
-                Ok(StoredManifest::Corrupt { reason, cluster_id: salvage_cluster_id(&text) })
+                Ok(StoredManifest::Corrupt { reason, cluster_id: extract_cluster_id_from_corrupt_manifest(&text) })
             }
         }
     }
 }
 
 /// Extracts the cluster id from a corrupt manifest, if that field looks intact.
-fn salvage_cluster_id(manifest: &str) -> Option<String> {
+fn extract_cluster_id_from_corrupt_manifest(manifest: &str) -> Option<String> {
     let id = manifest.split_once("\"cluster_id\"")?.1.split('"').nth(1)?;
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| id.to_owned())
 }

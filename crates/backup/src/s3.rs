@@ -41,8 +41,8 @@ impl S3Store {
         Ok(Self {
             client: S3Client::new(config)?,
             prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
-            get_headers: headers::build_get_headers(config)?,
-            put_headers: headers::build_put_headers(config)?,
+            get_headers: headers::build_s3_get_object_headers(config)?,
+            put_headers: headers::build_s3_put_object_headers(config)?,
             // Directory buckets do not support the `Content-MD5` header.
             send_content_md5: !config.omit_content_md5 && !config.is_directory_bucket,
             checksum: config.checksum,
@@ -75,8 +75,8 @@ impl Store for S3Store {
             let request =
                 S3Request { target: format!("?prefix={prefix}{parameters}"), ..S3Request::default() };
             let body = self.client.send_with_retries(&request).await?.ok_or("the bucket does not exist")?;
-            let page = xml::parse(&String::from_utf8_lossy(&body))?;
-            let entries = xml::elements_at(&page, "/Contents");
+            let page = xml::parse_xml_to_json(&String::from_utf8_lossy(&body))?;
+            let entries = xml::xml_elements_at_path(&page, "/Contents");
             for entry in entries {
                 let (key, info) =
                     self.parse_listing_entry(entry).ok_or("the listing has an invalid entry")?;
@@ -90,7 +90,7 @@ impl Store for S3Store {
                 Some("true") => {}
                 _ => return Err("the response is not a listing".to_owned()),
             }
-            let next = next_page_parameters(&page, entries).filter(|next| *next != parameters);
+            let next = next_s3_listing_page_parameters(&page, entries).filter(|next| *next != parameters);
             parameters = next.ok_or("the listing is truncated and cannot be continued")?;
         }
     }
@@ -126,7 +126,7 @@ impl Store for S3Store {
 
 /// Returns the query parameters for the next page of an S3 listing. A server that lacks
 /// `ListObjectsV2` responds in the version 1 format, which continues from a `marker` key.
-fn next_page_parameters(page: &Value, entries: &[Value]) -> Option<String> {
+fn next_s3_listing_page_parameters(page: &Value, entries: &[Value]) -> Option<String> {
     let field = |name: &str| page[name].as_str().filter(|text| !text.is_empty());
     if let Some(token) = field("NextContinuationToken") {
         return Some(format!("&list-type=2&continuation-token={}", percent_encode(token)));

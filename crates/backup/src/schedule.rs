@@ -140,7 +140,8 @@ impl BackupScheduler {
         schedule.filter(|_| self.is_storage_node)
     }
 
-    /// Makes backups according to `active_schedule`, which is polled for changes. Never returns.
+    /// Runs scheduled backups forever. Polls `active_schedule` to pick up changes of the backup
+    /// schedule.
     pub async fn run_scheduled_backup_loop(
         &self,
         active_schedule: impl Fn() -> Option<BackupSchedule>,
@@ -195,8 +196,8 @@ impl BackupScheduler {
         let last = self.replication.last_backup_time(BackupTrigger::Schedule)?.unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
-            // No destination is recorded yet after an upgrade, so check whether this one has
-            // backups.
+            // Earlier Isobar versions recorded the time of the last backup but not its destination.
+            // Trust that time only if the current destination contains backups.
             None if last != 0
                 && !Repository::open_or_create(destination)?.list_backups().await?.is_empty() =>
             {

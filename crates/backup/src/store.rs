@@ -48,14 +48,14 @@ fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, St
 
 /// Parses a key as a path. Unlike `Path::from`, this does not escape the key, so a listed key
 /// refers to the same object.
-fn parse_key_as_path(key: &str) -> Result<object_store::path::Path, String> {
+fn parse_object_key_as_path(key: &str) -> Result<object_store::path::Path, String> {
     object_store::path::Path::parse(key).map_err(|error| error.to_string())
 }
 
 #[async_trait::async_trait]
 impl Store for DirectoryStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        let objects = self.0.list(Some(&parse_key_as_path(directory)?)).map_ok(|object| {
+        let objects = self.0.list(Some(&parse_object_key_as_path(directory)?)).map_ok(|object| {
             let info = ObjectInfo { size: object.size, modified_ms: object.last_modified.timestamp_millis() };
             (object.location.to_string(), info)
         });
@@ -63,17 +63,17 @@ impl Store for DirectoryStore {
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
-        let Some(object) = none_if_not_found(self.0.get(&parse_key_as_path(key)?).await)? else {
+        let Some(object) = none_if_not_found(self.0.get(&parse_object_key_as_path(key)?).await)? else {
             return Ok(None);
         };
         none_if_not_found(object.bytes().await)
     }
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
-        self.0.put(&parse_key_as_path(key)?, bytes.into()).await.map(drop).map_err(|error| error.to_string())
+        self.0.put(&parse_object_key_as_path(key)?, bytes.into()).await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {
-        none_if_not_found(self.0.delete(&parse_key_as_path(key)?).await).map(drop)
+        none_if_not_found(self.0.delete(&parse_object_key_as_path(key)?).await).map(drop)
     }
 }

@@ -15,7 +15,7 @@ use storage::{MetaWrite, StoreConfig};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::manifest::{BACKUPS, GROUPS, manifest_key};
+use crate::manifest::{BACKUPS, GROUPS, backup_manifest_key};
 use crate::marker::{Activity, GRACE_PERIOD, MARKER_EXPIRY, Marker};
 use crate::repository::StoredManifest;
 use crate::store::{ObjectInfo, Store};
@@ -70,10 +70,10 @@ impl Store for SlowMemoryStore {
 }
 
 fn new_test_repository(seed: u64) -> Repository {
-    new_repository_with_clock_error(seed, Arc::default())
+    new_backup_repository_with_clock_skew(seed, Arc::default())
 }
 
-fn new_repository_with_clock_error(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repository {
+fn new_backup_repository_with_clock_skew(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repository {
     let store = SlowMemoryStore {
         objects: Mutex::default(),
         random: (seed << 32).into(),
@@ -83,7 +83,7 @@ fn new_repository_with_clock_error(seed: u64, clock_error_ms: Arc<AtomicI64>) ->
     Repository { store: Arc::new(store), name: "memory".to_owned() }
 }
 
-/// A mock cluster whose backup export is one small snapshot, with content that depends on `state`.
+/// A mock cluster to back up. Its data is one small snapshot, whose content depends on `state`.
 struct MockCluster {
     id: &'static str,
     state: u8,
@@ -98,13 +98,13 @@ impl PieceStream for Pieces {
 }
 
 impl BackupSource for MockCluster {
-    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async { Ok(BackupPlan { cluster_id: self.id.to_owned(), groups: vec![0] }) })
     }
 
-    fn export_group(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+    fn export_raft_group_snapshot(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
-            let store = storage::Store::with_kv(
+            let store = storage::Store::open_on_key_value_backend(
                 Arc::new(MemoryKv::new()),
                 StoreConfig::default(),
                 &mut Default::default(),
@@ -137,7 +137,7 @@ async fn back_up_and_prune(repository: &Repository, state: u8, now_ms: i64, keep
 }
 
 /// Returns the names of the backups, after checking that all their objects exist.
-async fn list_and_check_backups(repository: &Repository) -> Vec<String> {
+async fn list_backups_asserting_objects_exist(repository: &Repository) -> Vec<String> {
     let names = repository.list_backups().await.unwrap();
     let stored = repository.list_objects(GROUPS).await.unwrap();
     for name in &names {
@@ -155,7 +155,7 @@ async fn list_and_check_backups(repository: &Repository) -> Vec<String> {
     names
 }
 
-async fn list_data_object_keys(repository: &Repository) -> Vec<String> {
+async fn list_backup_data_object_keys(repository: &Repository) -> Vec<String> {
     repository.list_objects(GROUPS).await.unwrap().into_keys().collect()
 }
 
@@ -166,20 +166,20 @@ async fn concurrent_backups_and_prunes_leave_complete_backups() {
         let repository = &new_test_repository(seed);
         back_up_and_prune(repository, 0, 0, 1).await;
 
-        // The last backup has the same cluster state as the first backup, so it needs the object
-        // that the other runs prune.
+        // The third concurrent backup has the same data as the initial one, so it reuses the stored
+        // object that the other two are pruning.
         let runs = [(1, 0), (2, 0), (0, seed * 15)].map(|(state, delay_ms)| async move {
             sleep(Duration::from_millis(delay_ms)).await;
             back_up_and_prune(repository, state, i64::from(state) + 1, 1).await.progress.corrupt_objects
         });
         replaced += join_all(runs).await.iter().sum::<u64>();
-        assert!(!list_and_check_backups(repository).await.is_empty(), "seed {seed}");
+        assert!(!list_backups_asserting_objects_exist(repository).await.is_empty(), "seed {seed}");
     }
     assert!(replaced > 0, "the test never exercised reuse of a concurrently deleted object");
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_most_one_of_two_clusters_can_claim_a_repository() {
+async fn at_most_one_of_two_clusters_can_back_up_to_the_same_repository() {
     for seed in 0..50 {
         let repository = &new_test_repository(seed);
         let runs = ["a", "b"].map(|id| async move {
@@ -192,12 +192,12 @@ async fn at_most_one_of_two_clusters_can_claim_a_repository() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_cluster_is_rejected_when_only_manifest_is_corrupt() {
+async fn backup_repository_rejects_another_cluster_even_if_its_only_manifest_is_corrupt() {
     let repository = new_test_repository(0);
     let owner = MockCluster { id: "0123456789abcdef", state: 0 };
     let name = create_backup(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
     let truncated = br#"{"version": 1, "cluster_id": "0123456789abcdef", "gro"#;
-    repository.put_object(&manifest_key(&name), truncated.to_vec()).await.unwrap();
+    repository.put_object(&backup_manifest_key(&name), truncated.to_vec()).await.unwrap();
 
     let other = MockCluster { id: "fedcba9876543210", state: 0 };
     let rejected = create_backup(&other, &repository, 1, 0.0, &mut |_| {}).await;
@@ -212,13 +212,13 @@ async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
     for (now_ms, unnumbered) in [(YEAR_MS, "20990101T000000.000Z-0"), (0, "19600101T000000.000Z-0")] {
         names.push(back_up_and_prune(&repository, 0, now_ms, 0).await.progress.name);
         let manifest = br#"{"version": 1, "cluster_id": "a", "groups": []}"#;
-        repository.put_object(&manifest_key(unnumbered), manifest.to_vec()).await.unwrap();
+        repository.put_object(&backup_manifest_key(unnumbered), manifest.to_vec()).await.unwrap();
         names.push(unnumbered.to_owned());
     }
-    assert_eq!(list_and_check_backups(&repository).await, names);
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await, names);
 
     names.push(back_up_and_prune(&repository, 0, 1, 3).await.progress.name);
-    assert_eq!(list_and_check_backups(&repository).await, names[2..]);
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await, names[2..]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,29 +231,29 @@ async fn backup_is_not_pruned_until_its_restores_finish_or_expire() {
 
     sleep(2 * MARKER_EXPIRY).await;
     back_up_and_prune(&repository, 1, 1, 1).await;
-    assert!(list_and_check_backups(&repository).await.contains(&name));
+    assert!(list_backups_asserting_objects_exist(&repository).await.contains(&name));
 
     drop(slow_restore_marker);
     sleep(2 * MARKER_EXPIRY).await;
     back_up_and_prune(&repository, 1, 2, 1).await;
     sleep(GRACE_PERIOD).await;
     back_up_and_prune(&repository, 1, 3, 1).await;
-    assert_eq!(list_and_check_backups(&repository).await.len(), 1);
-    assert_eq!(list_data_object_keys(&repository).await.len(), 1);
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await.len(), 1);
+    assert_eq!(list_backup_data_object_keys(&repository).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn storage_clock_jump_expires_only_abandoned_markers() {
+async fn object_storage_clock_jump_expires_only_abandoned_backup_and_restore_markers() {
     for seed in 0..100 {
         let clock_error_ms = Arc::new(AtomicI64::new(0));
-        let repository = new_repository_with_clock_error(seed, Arc::clone(&clock_error_ms));
+        let repository = new_backup_repository_with_clock_skew(seed, Arc::clone(&clock_error_ms));
         let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
         let restore = Marker::create_auto_renewed_marker(&repository, &Activity::Restore(name.clone()), &[])
             .await
             .unwrap();
 
-        // Depending on the seed, the clock jumps before, during or after a backup, and around a
-        // renewal of the marker that shows that the backup is in progress.
+        // Depending on the seed, the object storage's clock jumps before, during or after a backup,
+        // and around a renewal of the marker object that records an operation as in progress.
         sleep(Duration::from_secs(55)).await;
         let jump = async {
             sleep(Duration::from_millis(seed * 100)).await;
@@ -265,7 +265,7 @@ async fn storage_clock_jump_expires_only_abandoned_markers() {
             }
         };
         join(jump, backups).await;
-        assert!(list_and_check_backups(&repository).await.contains(&name), "seed {seed}");
+        assert!(list_backups_asserting_objects_exist(&repository).await.contains(&name), "seed {seed}");
 
         drop(restore);
         clock_error_ms.store(-2 * YEAR_MS, Ordering::SeqCst);
@@ -283,7 +283,7 @@ async fn storage_clock_jump_expires_only_abandoned_markers() {
 #[tokio::test(start_paused = true)]
 async fn corrupt_manifests_and_foreign_files_are_kept_and_do_not_block_backups() {
     let repository = new_test_repository(0);
-    let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 1).await.progress.name);
+    let key = backup_manifest_key(&back_up_and_prune(&repository, 0, 0, 1).await.progress.name);
     let text = String::from_utf8(repository.get_object(&key).await.unwrap().unwrap().into()).unwrap();
     repository.put_object(&key, text.replace("\"a\"", "\"c\"").into()).await.unwrap();
     for key in ["backups/20990101T000000.000Z-0.json", "backups/notes.json", "groups/notes.txt"] {
@@ -292,9 +292,9 @@ async fn corrupt_manifests_and_foreign_files_are_kept_and_do_not_block_backups()
 
     back_up_and_prune(&repository, 1, 1, 1).await;
     let backup = back_up_and_prune(&repository, 2, 2, 1).await;
-    assert_eq!(list_and_check_backups(&repository).await.len(), 1);
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await.len(), 1);
     assert_eq!(
-        list_data_object_keys(&repository).await.len(),
+        list_backup_data_object_keys(&repository).await.len(),
         4,
         "the objects of all three states and notes.txt should remain"
     );
@@ -307,7 +307,7 @@ async fn four_backups_verifying_a_quarter_each_cover_every_object_once() {
     for state in 0..10 {
         back_up_and_prune(&repository, state, 0, 0).await;
     }
-    for key in list_data_object_keys(&repository).await {
+    for key in list_backup_data_object_keys(&repository).await {
         repository.put_object(&key, b"corrupt".to_vec()).await.unwrap();
     }
 
@@ -322,34 +322,34 @@ async fn four_backups_verifying_a_quarter_each_cover_every_object_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn objects_of_temporarily_corrupt_manifest_are_not_pruned() {
+async fn objects_of_a_backup_with_a_temporarily_corrupt_manifest_are_not_pruned() {
     let repository = new_test_repository(0);
-    let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 0).await.progress.name);
+    let key = backup_manifest_key(&back_up_and_prune(&repository, 0, 0, 0).await.progress.name);
     let intact = repository.get_object(&key).await.unwrap().unwrap();
 
     repository.put_object(&key, Vec::new()).await.unwrap();
     back_up_and_prune(&repository, 1, 1, 0).await;
     repository.put_object(&key, intact.into()).await.unwrap();
 
-    assert_eq!(list_and_check_backups(&repository).await.len(), 2);
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await.len(), 2);
 }
 
 /// A mock cluster whose export takes a minute.
 struct SlowCluster(MockCluster);
 
 impl BackupSource for SlowCluster {
-    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
-        self.0.backup_plan()
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+        self.0.fetch_cluster_identity_and_raft_groups()
     }
 
-    fn export_group(
+    fn export_raft_group_snapshot(
         &self,
         group: u64,
         known: Vec<u128>,
     ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             sleep(Duration::from_secs(60)).await;
-            self.0.export_group(group, known).await
+            self.0.export_raft_group_snapshot(group, known).await
         })
     }
 
@@ -373,5 +373,5 @@ async fn slow_backup_with_future_timestamp_does_not_supersede_later_backup() {
     };
 
     let ((), later) = join(slow, later).await;
-    assert_eq!(list_and_check_backups(&repository).await.last(), Some(&later));
+    assert_eq!(list_backups_asserting_objects_exist(&repository).await.last(), Some(&later));
 }

@@ -21,10 +21,11 @@ use crate::marker::{self, Activity, Marker};
 use crate::verify::Verifier;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// The maximum number of times that corrupt or missing objects are uploaded again.
+/// The maximum number of times that a backup uploads corrupt or missing objects again.
 const REPAIR_ATTEMPTS: usize = 2;
-/// How many of the last pieces of a Raft group's snapshot are always verified when they are reused
-/// from an earlier backup. They hold the group's state, which a restore cannot skip.
+/// When a backup reuses pieces (messages with database records) of a Raft group's snapshot from an
+/// earlier backup, it always verifies this many of the last ones. They hold the group's state,
+/// which a restore cannot skip.
 const ALWAYS_VERIFIED_PIECES: usize = 64;
 const PRUNE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delays in seconds between attempts to export a group. Together they outlast the restart of a
@@ -40,15 +41,15 @@ pub struct CompleteBackup {
 }
 
 impl CompleteBackup {
-    /// Verifies the objects that only other backups reference, in the same range of hashes as this
-    /// backup verified. Returns a description of each corrupt backup. The cluster no longer has
-    /// those objects, so they cannot be uploaded again.
+    /// Verifies the repository objects that only other backups reference, limited to the range of
+    /// content hashes that was verified for this backup. Returns a description of each corrupt
+    /// backup. The cluster no longer has those objects, so they cannot be uploaded again.
     pub async fn verify_other_backups(
         mut self,
         repository: &Repository,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<String>, Failure> {
-        self.verifier.find_unrestorable_other_backups(repository, &mut self.progress, on_progress).await
+        self.verifier.describe_other_unrestorable_backups(repository, &mut self.progress, on_progress).await
     }
 }
 
@@ -62,7 +63,7 @@ pub async fn create_backup(
     verify_fraction: f64,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<CompleteBackup, Failure> {
-    let BackupPlan { cluster_id, groups } = source.backup_plan().await?;
+    let BackupPlan { cluster_id, groups } = source.fetch_cluster_identity_and_raft_groups().await?;
     let name =
         format!("{}-{:08x}", manifest::backup_name_prefix(now_ms), RandomState::new().hash_one(0) as u32);
 
@@ -76,12 +77,12 @@ pub async fn create_backup(
         let running = marker.list_markers_of_other_processes().await?;
         let catalog = Catalog::read_backup_catalog(repository).await?;
         catalog.log_corrupt_manifests();
-        check_repository_owner(repository, &catalog, &running, &cluster_id)?;
+        reject_backup_repository_of_other_cluster(repository, &catalog, &running, &cluster_id)?;
 
         let running_backups = running.iter().filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
         let mut header = catalog.header_for_next_backup(cluster_id, running_backups.count());
         let verifier = Verifier::new(header.verify_position, verify_fraction);
-        header.verify_position = verifier.next_verification_start_hash();
+        header.verify_position = verifier.first_object_hash_for_next_backup_to_verify();
 
         let mut upload = Upload {
             source,
@@ -103,7 +104,7 @@ pub async fn create_backup(
 
 /// Fails if the repository belongs to another cluster. Otherwise the backups of an empty cluster
 /// that was set up after a disaster would supersede those needed for recovery.
-fn check_repository_owner(
+fn reject_backup_repository_of_other_cluster(
     repository: &Repository,
     catalog: &Catalog,
     running: &[(String, Activity)],
@@ -169,8 +170,9 @@ impl Upload<'_, '_> {
             self.reupload_corrupt_raft_groups(&mut manifest).await?;
         }
 
-        // Read the manifest back too, because older backups are deleted once it exists.
-        let key = manifest::manifest_key(&self.progress.name);
+        // Verify the uploaded manifest by reading it back, because older backups are deleted once
+        // it exists.
+        let key = manifest::backup_manifest_key(&self.progress.name);
         let json = manifest.encode().map_err(|error| Failure::internal(error.to_string()))?;
         self.repository.put_object(&key, json.clone()).await?;
         match self.repository.get_object(&key).await? {
@@ -189,7 +191,7 @@ impl Upload<'_, '_> {
     ) -> Result<HashSet<Content>, Failure> {
         let contents = manifest.day_files_and_snapshot_records();
         self.marker.renew_marker().await?;
-        self.wait_for_pruning(&contents).await?;
+        self.wait_for_concurrent_backup_pruning(&contents).await?;
 
         let stored = self.repository.list_objects(GROUPS).await?;
         let corrupt = self.verifier.find_corrupt_contents(
@@ -202,9 +204,9 @@ impl Upload<'_, '_> {
         Ok(corrupt.await?.into_iter().collect())
     }
 
-    /// Waits for prune processes that started before this backup and are deleting objects of
-    /// `contents`. Such a process stops after its current batch of deletions.
-    async fn wait_for_pruning(&mut self, contents: &[Content]) -> Result<(), Failure> {
+    /// Waits for processes that began to prune old backups before this backup started, if they are
+    /// deleting objects of `contents`. Such a process stops after its current batch of deletions.
+    async fn wait_for_concurrent_backup_pruning(&mut self, contents: &[Content]) -> Result<(), Failure> {
         let needed: HashSet<u128> = contents.iter().map(|content| content.content_hash()).collect();
         let is_needed = |key: &str| {
             ObjectKind::from_object_key(key).is_some_and(|object| needed.contains(&object.content_hash()))
@@ -246,7 +248,8 @@ impl Upload<'_, '_> {
 
         for uploaded in &mut manifest.groups {
             let group = uploaded.group;
-            // The meta group is exported last, and must not be older than any shard.
+            // Always upload the meta group again: it comes last, and its copy in the backup must
+            // not be older than that of any shard.
             if group == Subject::Meta.raft_group_number()
                 || self.corrupt.iter().any(|content| content.raft_group_id() == group)
             {
@@ -271,9 +274,9 @@ impl Upload<'_, '_> {
         }
     }
 
-    /// Lists the hashes of the Raft group's record pieces and day files that the repository already
-    /// has in whole or in part, in the form that `export_group` expects.
-    async fn list_stored_hashes(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
+    /// Lists the hashes of the Raft group's snapshot messages and day files that the backup
+    /// repository already has in whole or in part, in the form that `export_group` expects.
+    async fn list_hashes_in_backup_repository(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
         let stored = self.repository.list_objects(&format!("{GROUPS}/{group}")).await?;
         let hashes = stored.keys().filter_map(|key| {
             let content = match ObjectKind::from_object_key(key)? {
@@ -281,7 +284,7 @@ impl Upload<'_, '_> {
                 ObjectKind::Part(id, 0) => Content::DayFile(group, id),
                 ObjectKind::Part(..) => return None,
             };
-            match content.first_missing_object_offset(&stored) {
+            match content.first_missing_backup_object_offset(&stored) {
                 _ if self.corrupt.contains(&content) => None,
                 None => Some(content.content_hash()),
                 Some(0) => None,
@@ -292,7 +295,7 @@ impl Upload<'_, '_> {
     }
 
     async fn upload_raft_group(&mut self, group: u64) -> Result<GroupManifest, Failure> {
-        let mut pieces = self.source.export_group(group, self.list_stored_hashes(group).await?).await?;
+        let mut pieces = self.source.export_raft_group_snapshot(group, self.list_hashes_in_backup_repository(group).await?).await?;
         let mut manifest = GroupManifest { group, ..GroupManifest::default() };
         let mut part = Vec::new();
         let mut reused = Vec::new();

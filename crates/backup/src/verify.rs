@@ -7,13 +7,14 @@ use model::Failure;
 use storage::transfer::Piece;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::manifest::{BACKUPS, Content, GROUPS, backup_name_from_key, manifest_key};
+use crate::manifest::{BACKUPS, Content, GROUPS, backup_name_from_key, backup_manifest_key};
 use crate::repository::StoredManifest;
 use crate::store::ObjectInfo;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// Verifies the day files and record pieces whose hashes fall in a range. Each backup continues the
-/// range where the previous backup stopped, so every object is eventually verified.
+/// Verifies the backed-up day files and batches of database records whose hashes fall in a range.
+/// Each backup continues the range where the previous backup stopped, so every object is eventually
+/// verified.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     start: u32,
@@ -34,8 +35,9 @@ impl Verifier {
         Self { start, length, required: HashSet::new(), results: HashMap::new() }
     }
 
-    /// Returns the position in the hash range at which the next backup starts verifying.
-    pub(crate) fn next_verification_start_hash(&self) -> u32 {
+    /// Returns the object hash at which the next backup starts verifying stored objects: the end of
+    /// the hash range that this backup verifies.
+    pub(crate) fn first_object_hash_for_next_backup_to_verify(&self) -> u32 {
         self.start.wrapping_add(self.length as u32)
     }
 
@@ -51,8 +53,9 @@ impl Verifier {
         (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
     }
 
-    /// Returns the day files and record pieces in `contents` that are not completely in the listing
-    /// `stored`, or that are selected for verification and turn out to be corrupt.
+    /// Returns the day files and batches of database records in `contents` that are partly or
+    /// wholly missing from the backup storage's listing `stored`, or that are selected for
+    /// verification and turn out to be corrupt.
     pub(crate) async fn find_corrupt_contents(
         &mut self,
         repository: &Repository,
@@ -81,7 +84,7 @@ impl Verifier {
 
     /// Checks all backups except the one named in `progress`, and returns a description of each
     /// that cannot be restored completely.
-    pub(crate) async fn find_unrestorable_other_backups(
+    pub(crate) async fn describe_other_unrestorable_backups(
         &mut self,
         repository: &Repository,
         progress: &mut BackupProgress,
@@ -108,7 +111,7 @@ impl Verifier {
                 self.find_corrupt_contents(repository, &stored, contents, progress, on_progress).await?;
             // Another process may have pruned the backup in the meantime.
             if let Some(first) = corrupt.first()
-                && repository.get_object(&manifest_key(name)).await?.is_some()
+                && repository.get_object(&backup_manifest_key(name)).await?.is_some()
             {
                 let count = corrupt.len();
                 problems
@@ -119,11 +122,12 @@ impl Verifier {
     }
 }
 
-pub(crate) fn is_intact_snapshot_piece(bytes: &[u8], hash: u128) -> bool {
+pub(crate) fn is_intact_backup_record_batch(bytes: &[u8], hash: u128) -> bool {
     matches!(Piece::decode(bytes), Ok(Piece::Records(found)) if found == hash)
 }
 
-/// Reads `content` back and returns its size, or `None` if it is missing or corrupt.
+/// Reads a backed-up day file or batch of database records back from the repository. Returns its
+/// size, or `None` if it is missing or corrupt.
 async fn verify_stored_content_hash(
     repository: &Repository,
     content: Content,
@@ -134,7 +138,7 @@ async fn verify_stored_content_hash(
         let Some(bytes) = repository.get_object(&key).await? else { return Ok(None) };
         size += bytes.len() as u64;
         match content {
-            Content::Records(_, hash) => return Ok(is_intact_snapshot_piece(&bytes, hash).then_some(size)),
+            Content::Records(_, hash) => return Ok(is_intact_backup_record_batch(&bytes, hash).then_some(size)),
             Content::DayFile(..) => hasher.update(&bytes),
         }
     }

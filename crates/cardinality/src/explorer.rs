@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use self::shard_cardinality::{CardinalitySum, CountingOptions, ShardCardinality};
 use crate::{
-    RETRY_AFTER, decode_json_message, encode_json_message, run_blocking, upgrade_weak_ref_if_running,
+    RETRY_AFTER, decode_json_message, encode_json_message, run_on_blocking_thread, upgrade_weak_ref_unless_node_is_stopping,
 };
 
 const TOPIC: &str = "cardinality";
@@ -60,7 +60,7 @@ impl Explorer {
         let requests = FairSemaphore::new(CONCURRENCY);
         let scans = FairSemaphore::new(CONCURRENCY);
         let explorer = Arc::new(Self { replication: Arc::downgrade(replication), requests, scans });
-        replication.coordinator().register_handler(TOPIC, Arc::clone(&explorer) as _);
+        replication.coordinator().register_peer_request_handler(TOPIC, Arc::clone(&explorer) as _);
         explorer
     }
 
@@ -69,7 +69,7 @@ impl Explorer {
         let CardinalityRequest { tenant, matchers, range, count_by, with_labels, with_bytes, focus } =
             request;
         let _permit = self.requests.request_permit(&tenant).wait_until_granted().await;
-        let shards = upgrade_weak_ref_if_running(&self.replication)?
+        let shards = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .shard_map()
             .load()
             .candidate_shards(&tenant, &matchers, range);
@@ -91,13 +91,13 @@ impl Explorer {
         let mut shard_results = futures::stream::iter(shards).map(count_shard).buffered(CONCURRENCY);
         let mut sum = CardinalitySum::default();
         while let Some(shard_result) = shard_results.next().await.transpose()? {
-            sum = run_blocking(move || sum.add_shard_cardinality(shard_result)).await?;
+            sum = run_on_blocking_thread(move || sum.add_shard_cardinality(shard_result)).await?;
         }
-        run_blocking(|| sum.into_report()).await
+        run_on_blocking_thread(|| sum.into_report()).await
     }
 
     async fn count_series_on_any_replica(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
-        let replication = upgrade_weak_ref_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let mut reason = "it has no replica that is ready".to_owned();
         for node in replication.replica_nodes(ShardId(request.shard)) {
             let remote = async {
@@ -105,7 +105,7 @@ impl Explorer {
                     .coordinator()
                     .send_request_to_node(node, TOPIC, encode_json_message(&request)?)
                     .await?;
-                run_blocking(move || decode_json_message(&response)).await?
+                run_on_blocking_thread(move || decode_json_message(&response)).await?
             };
             match if node == replication.node_id() {
                 self.count_series_in_local_shard(request.clone()).await
@@ -126,11 +126,11 @@ impl Explorer {
     async fn count_series_in_local_shard(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
         let selection =
             request.to_select_request().ok_or_else(|| Failure::invalid("invalid tenant or selector"))?;
-        let shard = upgrade_weak_ref_if_running(&self.replication)?
+        let shard = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .wait_for_current_replica(ShardId(request.shard))
             .await?;
         let permit = self.scans.request_permit(&selection.tenant).wait_until_granted().await;
-        run_blocking(move || {
+        run_on_blocking_thread(move || {
             let _permit = permit;
             ShardCardinality::count_shard_series(&shard, &selection, &request.options)
         })
@@ -142,7 +142,7 @@ impl Responder for Explorer {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let tally = self.count_series_in_local_shard(decode_json_message(&request)?).await?;
-            run_blocking(move || encode_json_message(&tally)).await?
+            run_on_blocking_thread(move || encode_json_message(&tally)).await?
         })
     }
 }

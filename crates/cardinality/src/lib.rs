@@ -29,7 +29,7 @@ use serde::de::DeserializeOwned;
 /// The retry delay suggested to clients for transient failures.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-fn upgrade_weak_ref_if_running<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
+fn upgrade_weak_ref_unless_node_is_stopping<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
     component.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
 }
 
@@ -43,7 +43,7 @@ fn decode_json_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> 
         .map_err(|error| Failure::internal(format!("invalid message from another node: {error}")))
 }
 
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Failure::unavailable(error.to_string(), RETRY_AFTER))

@@ -44,7 +44,7 @@ use storage::head::DAY_MS;
 
 use self::claims::Scope;
 use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
 const TOPIC: &str = "limits";
 /// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
@@ -59,8 +59,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Report(ShardTerm, ShardCounts),
-    /// Reserves capacity for new series. The response has the remaining capacity under each limit
-    /// that the request claims.
+    /// Reserves capacity under a tenant's limits for new series. The response has the remaining
+    /// capacity under each limit that the series count against.
     Reserve(Reservation),
     /// Takes samples from a tenant's token bucket. The response has the seconds to wait, if any.
     Samples(String, rate::SampleClaim),
@@ -130,10 +130,10 @@ impl Limiter {
         registry.register("isobar_ingest_memory_limit_exceeded", help, limiter.is_over_memory.clone());
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
 
-        replication.coordinator().register_handler(TOPIC, Arc::clone(&limiter) as _);
+        replication.coordinator().register_peer_request_handler(TOPIC, Arc::clone(&limiter) as _);
         replication
             .coordinator()
-            .register_handler(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
+            .register_peer_request_handler(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
         replication.set_series_admission_control(Arc::clone(&limiter) as _);
 
         let background_limiter = Arc::clone(&limiter);
@@ -155,7 +155,7 @@ impl Limiter {
     /// Checks the memory usage, expires old state, and reports the series counts of each shard that
     /// this node leads to the usage ledger. Fails once the node is stopping.
     fn check_memory_and_report_shard_usage(self: &Arc<Self>) -> Result<(), Failure> {
-        let replication = upgrade_weak_ref_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let now = self.clock.monotonic_time();
         self.check_memory_limit(&replication)?;
         self.growth_sketches.lock().retain(|_, sketch| !sketch.is_expired(now));
@@ -175,7 +175,7 @@ impl Limiter {
                 let Ok(account) = account else { return };
                 if let Err(error) = limiter.report_shard_usage(account, &led.known, &shard, term).await {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
-                } else if let Err(error) = limiter.save_series_origins(&led, shard.id()).await {
+                } else if let Err(error) = limiter.save_which_series_rules_or_scrapes_write(&led, shard.id()).await {
                     tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
                 }
             });
@@ -188,7 +188,7 @@ impl Limiter {
     }
 
     fn shard_count(&self) -> Result<usize, Failure> {
-        Ok(upgrade_weak_ref_if_running(&self.replication)?.shard_map().load().all_shards().len().max(1))
+        Ok(upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.shard_map().load().all_shards().len().max(1))
     }
 
     fn record_rejections(&self, tenant: &str, limit: &str, count: usize) {
@@ -208,14 +208,14 @@ impl Limiter {
 
     /// Sends a request to the usage ledger on the meta group's leader, and returns its response.
     async fn send_request_to_usage_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
-        let replication = upgrade_weak_ref_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
             .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
 
         let response = async {
             if node == replication.node_id() {
-                return self.handle_request(request).await;
+                return self.handle_peer_limit_request(request).await;
             }
             decode_json_message(
                 &replication
@@ -230,8 +230,8 @@ impl Limiter {
 
     /// Locks the usage ledger, and resets it if the meta group's Raft term has changed. Fails
     /// unless this node leads the meta group.
-    fn lock_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
-        let replication = upgrade_weak_ref_if_running(&self.replication)?;
+    fn lock_tenant_usage_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let local_leader = replication.meta_leader().filter(|(node, _)| *node == replication.node_id());
         let (_, term) = local_leader
             .ok_or_else(|| Failure::unavailable("the meta group has another leader", RETRY_AFTER))?;
@@ -243,13 +243,13 @@ impl Limiter {
         Ok(ledger)
     }
 
-    async fn handle_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
+    async fn handle_peer_limit_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
         match request {
-            Request::Report(from, counts) => self.lock_ledger()?.replace_shard_series_counts(from, counts)?,
+            Request::Report(from, counts) => self.lock_tenant_usage_ledger()?.replace_shard_series_counts(from, counts)?,
             Request::Reserve(reservation) => return self.reserve_capacity_for_new_series(&reservation).await,
             Request::Samples(tenant, claim) => {
                 let wait = self
-                    .lock_ledger()?
+                    .lock_tenant_usage_ledger()?
                     .tenants
                     .entry(tenant)
                     .or_default()
@@ -268,11 +268,11 @@ impl Limiter {
         let now = self.clock.monotonic_time();
         let Some((_, limit)) = request.claims.scopes.iter().find(|(scope, _)| *scope == Scope::CreatedToday)
         else {
-            return self.lock_ledger()?.reserve_series_capacity(request, shards, now);
+            return self.lock_tenant_usage_ledger()?.reserve_series_capacity(request, shards, now);
         };
 
         let (stored, headroom, created) = {
-            let mut ledger = self.lock_ledger()?;
+            let mut ledger = self.lock_tenant_usage_ledger()?;
             let stored = self.restore_series_created_today(
                 tenant,
                 &mut ledger.tenants.entry_ref(tenant).or_default().created,
@@ -285,7 +285,7 @@ impl Limiter {
         if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
             let write =
                 (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode_json_message(&created)?));
-            upgrade_weak_ref_if_running(&self.replication)?
+            upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
                 .coordinator()
                 .compare_and_set(Vec::new(), vec![write])
                 .await?;
@@ -297,7 +297,7 @@ impl Limiter {
     /// day, and raises it to at least today's count in the coordination store. Returns that stored
     /// count.
     fn restore_series_created_today(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
-        let record = upgrade_weak_ref_if_running(&self.replication)?
+        let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .coordinator()
             .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
         let day = self.clock.now_ms().div_euclid(DAY_MS);
@@ -315,7 +315,7 @@ impl Limiter {
     ) -> Result<Vec<(String, LimitUsage)>, Failure> {
         let table = self.limits.load();
         let now = self.clock.monotonic_time();
-        let mut ledger = self.lock_ledger()?;
+        let mut ledger = self.lock_tenant_usage_ledger()?;
         let mut usages = Vec::new();
         for (tenant, account) in &mut ledger.tenants {
             if only_tenant.is_none_or(|only_tenant| only_tenant == tenant) {
@@ -335,7 +335,7 @@ impl Limiter {
 impl Responder for Limiter {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(
-            async move { encode_json_message(&self.handle_request(decode_json_message(&request)?).await?) },
+            async move { encode_json_message(&self.handle_peer_limit_request(decode_json_message(&request)?).await?) },
         )
     }
 }

@@ -53,7 +53,7 @@ impl Roots {
         let leaf = ParsedCert::new(leaf).ok_or("malformed certificate")?;
         let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         leaf.check_validity_period(now_seconds)?;
-        if !leaf.allows_usage(usage) {
+        if !leaf.allows_extended_key_usage(usage) {
             return Err("certificate specifies an incompatible key usage".into());
         }
 
@@ -125,8 +125,8 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
         let Some(last) = chain.last() else { return false };
         let is_eligible = issuer.is_named_as_issuer(last)
             && issuer.can_sign_certificates()
-            && issuer.allows_path_length(chain.len() - 1)
-            && issuer.allows_usage(self.usage)
+            && issuer.allows_intermediate_cert_count(chain.len() - 1)
+            && issuer.allows_extended_key_usage(self.usage)
             && !issuer.has_unsupported_extensions()
             && issuer.check_validity_period(self.now_seconds).is_ok();
         if !is_eligible || self.signature_checks == MAX_SIGNATURE_CHECKS {

@@ -93,7 +93,7 @@ impl<'a> ParsedCert<'a> {
 
     /// Whether the path length constraint allows `intermediates` intermediate certificates below
     /// this certificate.
-    pub(crate) fn allows_path_length(&self, intermediates: usize) -> bool {
+    pub(crate) fn allows_intermediate_cert_count(&self, intermediates: usize) -> bool {
         let constraints = self.certificate.basic_constraints().ok().flatten();
         let max_path_len = constraints.and_then(|found| found.value.path_len_constraint);
         max_path_len.is_none_or(|max_path_len| intermediates <= max_path_len as usize)
@@ -101,7 +101,7 @@ impl<'a> ParsedCert<'a> {
 
     /// Whether the extended key usage allows `usage`. A certificate without that extension allows
     /// any usage.
-    pub(crate) fn allows_usage(&self, usage: Usage) -> bool {
+    pub(crate) fn allows_extended_key_usage(&self, usage: Usage) -> bool {
         let Ok(key_usage) = self.certificate.extended_key_usage() else { return false };
         key_usage.is_none_or(|key_usage| {
             key_usage.value.any
@@ -166,14 +166,14 @@ impl<'a> ParsedCert<'a> {
             GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
                 Some((*text).to_owned())
             }
-            GeneralName::IPAddress(bytes) => parse_ip_address(bytes).map(|address| address.to_string()),
+            GeneralName::IPAddress(bytes) => ip_address_from_octets(bytes).map(|address| address.to_string()),
             _ => None,
         };
         names.value.general_names.iter().filter_map(text).collect()
     }
 }
 
-fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_address_from_octets(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
         return Some(Ipv4Addr::from(octets).into());
     }
@@ -182,7 +182,7 @@ fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
 
 /// Returns the DNS names and the IP addresses among the subject alternative names of the
 /// certificate `der`. Only these identify a server.
-pub(crate) fn server_names(der: &[u8]) -> (Vec<String>, Vec<IpAddr>) {
+pub(crate) fn certificate_dns_names_and_ip_addresses(der: &[u8]) -> (Vec<String>, Vec<IpAddr>) {
     let mut hosts = Vec::new();
     let mut addresses = Vec::new();
 
@@ -192,7 +192,7 @@ pub(crate) fn server_names(der: &[u8]) -> (Vec<String>, Vec<IpAddr>) {
         for name in &names.value.general_names {
             match name {
                 GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
-                GeneralName::IPAddress(bytes) => addresses.extend(parse_ip_address(bytes)),
+                GeneralName::IPAddress(bytes) => addresses.extend(ip_address_from_octets(bytes)),
                 _ => {}
             }
         }
@@ -202,13 +202,13 @@ pub(crate) fn server_names(der: &[u8]) -> (Vec<String>, Vec<IpAddr>) {
 
 /// Returns the subject alternative names (DNS names, email addresses, URIs and IP addresses) of the
 /// certificate `der`. The list is empty if `der` is not a certificate.
-pub fn alternative_names(der: &[u8]) -> Vec<String> {
+pub fn certificate_subject_alt_names(der: &[u8]) -> Vec<String> {
     ParsedCert::new(der).map(|parsed| parsed.subject_alt_names()).unwrap_or_default()
 }
 
 /// Returns a human-readable name for the certificate `der`: its common name, else its first
 /// alternative name, else its subject.
-pub fn display_name(der: &[u8]) -> String {
+pub fn certificate_display_name(der: &[u8]) -> String {
     let Some(parsed) = ParsedCert::new(der) else { return String::new() };
     let subject = parsed.certificate.subject();
     let common = subject.iter_common_name().find_map(|name| name.as_str().ok()).map(str::to_owned);

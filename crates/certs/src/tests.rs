@@ -14,7 +14,7 @@ use rustls::{
 
 use crate::parsed::ParsedCert;
 use crate::{
-    Roots, accept_any_client_cert, accept_any_server_cert, alternative_names, client_verifier, display_name,
+    Roots, accept_any_client_cert, accept_any_server_cert, certificate_subject_alt_names, client_verifier, certificate_display_name,
     load_cert_and_key, server_verifier,
 };
 
@@ -25,7 +25,7 @@ struct CertAndKey {
     key: String,
 }
 
-fn cert_params(name: &str, is_ca: bool) -> CertificateParams {
+fn build_certificate_params(name: &str, is_ca: bool) -> CertificateParams {
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     if is_ca {
@@ -38,7 +38,7 @@ fn cert_params(name: &str, is_ca: bool) -> CertificateParams {
 /// does.
 fn self_signed_cert(name: &str, is_ca: bool) -> CertAndKey {
     let key = KeyPair::generate().unwrap();
-    CertAndKey { cert: cert_params(name, is_ca).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
+    CertAndKey { cert: build_certificate_params(name, is_ca).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
 }
 
 struct CertificateAuthority(Issuer<'static, KeyPair>, String);
@@ -46,7 +46,7 @@ struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 impl CertificateAuthority {
     fn new(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
-        let params = cert_params(name, true);
+        let params = build_certificate_params(name, true);
         let pem = params.self_signed(&key).unwrap().pem();
         Self(Issuer::new(params, key), pem)
     }
@@ -125,7 +125,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 }
 
 /// Runs a TLS handshake in memory. An error names the side that failed, and its reason.
-fn run_handshake(mut client: ClientConnection, mut server: ServerConnection) -> Result<(), String> {
+fn run_in_memory_tls_handshake(mut client: ClientConnection, mut server: ServerConnection) -> Result<(), String> {
     for _ in 0..20 {
         let mut bytes = Vec::new();
         while client.wants_write() {
@@ -181,7 +181,7 @@ fn handshake_with_client_cert(
             );
 
         let client = ClientConnection::new(Arc::new(client), "server".try_into().unwrap()).unwrap();
-        run_handshake(client, ServerConnection::new(Arc::new(config)).unwrap())?;
+        run_in_memory_tls_handshake(client, ServerConnection::new(Arc::new(config)).unwrap())?;
     }
     Ok(())
 }
@@ -192,8 +192,8 @@ fn client_certificates_are_verified_as_in_go() {
     let other_ca = CertificateAuthority::new("other");
     let self_signed_ca = self_signed_cert("client", true);
     let self_signed_leaf = self_signed_cert("client", false);
-    let pinned = other_ca.issue_certificate(&cert_params("pinned", false));
-    let mut server_only_params = cert_params("x", false);
+    let pinned = other_ca.issue_certificate(&build_certificate_params("pinned", false));
+    let mut server_only_params = build_certificate_params("x", false);
     server_only_params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let ca_file =
         [&ca.1, &self_signed_ca.cert, &self_signed_leaf.cert, &pinned.cert].map(String::as_str).concat();
@@ -201,7 +201,7 @@ fn client_certificates_are_verified_as_in_go() {
     let check = |cert: &CertAndKey| handshake_with_client_cert(cert, &verifier);
 
     for (good, case) in [
-        (ca.issue_certificate(&cert_params("x", false)), "signed by an authority"),
+        (ca.issue_certificate(&build_certificate_params("x", false)), "signed by an authority"),
         (self_signed_ca.clone(), "self-signed CA"),
         (self_signed_leaf, "self-signed, not a CA"),
         (pinned, "pinned"),
@@ -211,7 +211,7 @@ fn client_certificates_are_verified_as_in_go() {
     }
 
     for (bad, expected_error) in [
-        (other_ca.issue_certificate(&cert_params("x", false)), "signed by unknown authority"),
+        (other_ca.issue_certificate(&build_certificate_params("x", false)), "signed by unknown authority"),
         (other_ca.issue_v1_certificate(["2020", "2120"]), "signed by unknown authority"),
         (self_signed_cert("client", true), "signed by unknown authority"),
         (ca.issue_v1_certificate(["2020", "2021"]), "certificate has expired"),
@@ -245,7 +245,7 @@ fn a_version_1_certificate_can_be_a_root_but_not_an_intermediate() {
     v1_params.distinguished_name.push(DnType::CommonName, "old");
     let v1_issuer = Issuer::new(v1_params, KeyPair::from_pem(&v1_cert.key).unwrap());
     let mut leaf =
-        CertificateAuthority(v1_issuer, v1_cert.cert.clone()).issue_certificate(&cert_params("admin", false));
+        CertificateAuthority(v1_issuer, v1_cert.cert.clone()).issue_certificate(&build_certificate_params("admin", false));
     leaf.cert += &v1_cert.cert;
 
     let handshake = |roots: &str| {
@@ -284,7 +284,7 @@ fn handshake_with_server_cert(
             .with_no_client_auth();
 
         let client = ClientConnection::new(Arc::new(client), name.try_into().unwrap()).unwrap();
-        run_handshake(client, ServerConnection::new(Arc::new(config)).unwrap())?;
+        run_in_memory_tls_handshake(client, ServerConnection::new(Arc::new(config)).unwrap())?;
     }
     Ok(())
 }
@@ -302,7 +302,7 @@ fn server_certificates_are_verified_as_in_go() {
     assert_eq!(handshake_with_server_cert(&wildcard, "b.example", &wildcard.cert), Ok(()));
     assert_eq!(
         handshake_with_server_cert(
-            &ca.issue_certificate(&cert_params("a.example", false)),
+            &ca.issue_certificate(&build_certificate_params("a.example", false)),
             "a.example",
             &ca.1
         ),
@@ -333,7 +333,7 @@ fn server_name_matches_only_alternative_names_of_its_type() {
         (rcgen::SanType::Rfc822Name("b.example".try_into().unwrap()), "b.example"),
         (rcgen::SanType::DnsName("127.0.0.1".try_into().unwrap()), "127.0.0.1"),
     ] {
-        let mut params = cert_params("a.example", true);
+        let mut params = build_certificate_params("a.example", true);
         params.subject_alt_names.push(alt_name);
         let key = KeyPair::generate().unwrap();
         let cert = CertAndKey { cert: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
@@ -344,20 +344,20 @@ fn server_name_matches_only_alternative_names_of_its_type() {
 }
 
 #[test]
-fn names_are_extracted_and_corrupt_certificates_never_panic() {
-    let mut all_name_kinds = cert_params("first", false);
+fn certificate_names_are_extracted_and_corrupt_certificates_never_panic() {
+    let mut all_name_kinds = build_certificate_params("first", false);
     all_name_kinds.subject_alt_names.push(rcgen::SanType::URI("spiffe://x/y".try_into().unwrap()));
     all_name_kinds.subject_alt_names.push(rcgen::SanType::Rfc822Name("a@b.c".try_into().unwrap()));
     all_name_kinds.subject_alt_names.push(rcgen::SanType::IpAddress("::1".parse().unwrap()));
     let der = all_name_kinds.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
 
-    assert_eq!(alternative_names(&der), ["first", "spiffe://x/y", "a@b.c", "::1"]);
-    assert_eq!(display_name(&der), "first");
+    assert_eq!(certificate_subject_alt_names(&der), ["first", "spiffe://x/y", "a@b.c", "::1"]);
+    assert_eq!(certificate_display_name(&der), "first");
     assert!(Roots::from_pem("nothing").unwrap_err().contains("no certificate"));
 
     for index in 0..der.len() {
         let mut corrupt = der.clone();
         corrupt[index] ^= 0x55;
-        let _ = (alternative_names(&corrupt), display_name(&corrupt), display_name(&der[..index]));
+        let _ = (certificate_subject_alt_names(&corrupt), certificate_display_name(&corrupt), certificate_display_name(&der[..index]));
     }
 }

@@ -17,7 +17,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 
 use crate::chain::Roots;
-use crate::parsed::{ParsedCert, Usage, alternative_names, server_names};
+use crate::parsed::{ParsedCert, Usage, certificate_subject_alt_names, certificate_dns_names_and_ip_addresses};
 
 /// The reason why a certificate is rejected.
 #[derive(Debug)]
@@ -220,17 +220,17 @@ impl ServerCertVerifier for ServerVerifier {
 /// Checks that `name` matches one of the certificate's alternative names. As in Go, the common name
 /// is ignored.
 fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
-    let (hosts, addresses) = server_names(leaf);
+    let (hosts, addresses) = certificate_dns_names_and_ip_addresses(leaf);
     let expected = name.to_str();
     let is_match = match name {
         ServerName::IpAddress(address) => addresses.contains(&(*address).into()),
-        _ => hosts.iter().any(|host| matches_host(host, &expected)),
+        _ => hosts.iter().any(|host| certificate_name_matches_host(host, &expected)),
     };
     if is_match {
         return Ok(());
     }
 
-    let names = alternative_names(leaf);
+    let names = certificate_subject_alt_names(leaf);
     Err(if names.is_empty() {
         format!(
             "certificate has no subject alternative names (the common name is ignored), expected {expected}"
@@ -241,7 +241,7 @@ fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
 }
 
 /// Whether `host` matches the certificate name `pattern`, whose first label may be `*`.
-fn matches_host(pattern: &str, host: &str) -> bool {
+fn certificate_name_matches_host(pattern: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     pattern.eq_ignore_ascii_case(host)
         || pattern.strip_prefix("*.").is_some_and(|parent| {

@@ -45,7 +45,8 @@ pub(crate) fn unpack_bits(bytes: &[u8], count: usize, width: u32, out: &mut Bloc
     if count == BLOCK_LEN {
         return unpack_full_block(bytes, width, out);
     }
-    // A column's last mini-block may be short, so unpack it from a padded copy.
+    // The last group of bit-packed integers may have fewer than 32, so unpack it from a zero-padded
+    // copy.
     let mut padded = [0u8; 4 * 64];
     padded[..bytes.len()].copy_from_slice(bytes);
     unpack_full_block(&padded[..4 * width as usize], width, out);
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_width_and_length_round_trips() {
+    fn bit_packing_round_trips_for_every_width_and_length() {
         let mut state = 1u64;
         for width in 1..=64u32 {
             for count in 1..=BLOCK_LEN {

@@ -2,7 +2,7 @@
 //! Bit-packing is in `bits.rs`.
 
 use model::varint::{self, VarintError};
-pub(crate) use model::varint::{push as push_varint, unzigzag, zigzag};
+pub(crate) use model::varint::{push_varint as push_varint, unzigzag, zigzag};
 
 use crate::ChunkError;
 
@@ -51,7 +51,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_varint(&mut self) -> Result<u64, ChunkError> {
-        let (value, len) = varint::read(&self.bytes[self.position..]).map_err(|error| match error {
+        let (value, len) = varint::read_varint(&self.bytes[self.position..]).map_err(|error| match error {
             VarintError::Truncated => ChunkError::Truncated(self.bytes.len()),
             VarintError::Overflow => ChunkError::Invalid("varint"),
         })?;
@@ -81,7 +81,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(crate) fn ensure_bytes_are_empty(bytes: &[u8]) -> Result<(), ChunkError> {
+pub(crate) fn reject_trailing_bytes(bytes: &[u8]) -> Result<(), ChunkError> {
     if bytes.is_empty() { Ok(()) } else { Err(ChunkError::Trailing(bytes.len())) }
 }
 

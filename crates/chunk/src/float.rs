@@ -1,5 +1,6 @@
-//! Float columns: the choice of encoding, and the exceptions that would otherwise defeat it (NaN,
-//! infinities, −0, the staleness marker, occasional values with too many digits).
+//! Encodes float columns (the consecutive sample values of one series) and chooses their encoding.
+//! Values that would defeat an encoding (NaN, infinities, −0, the staleness marker, occasional
+//! values with too many digits) are stored separately as exceptions.
 //!
 //! ```text
 //! constant      tag | the bits, big endian, without trailing zero bytes
@@ -14,7 +15,7 @@
 
 use std::ops::Range;
 
-use crate::bytes::{Reader, ensure_bytes_are_empty, push_varint};
+use crate::bytes::{Reader, reject_trailing_bytes, push_varint};
 use crate::{ChunkError, Encoder, decimal, pack};
 
 /// The encoding of a column, stored in the low four bits of its first byte. 4 is a reference to
@@ -59,7 +60,7 @@ const EXCEPTION_KINDS: [u64; 8] = [
     0x8000_0000_0000_0000, // -0
 ];
 
-pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -> Tag {
+pub(crate) fn encode_float_column(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -> Tag {
     let Some(first) = values.first().map(|v| v.to_bits()) else { return Tag::Constant };
     if values.iter().all(|v| v.to_bits() == first) {
         out.push(Tag::Constant as u8);
@@ -142,7 +143,7 @@ impl Encoder {
         }
 
         self.exception_bytes.clear();
-        write_special_float_runs(&self.exceptions, &mut self.exception_bytes);
+        encode_special_float_value_runs(&self.exceptions, &mut self.exception_bytes);
         self.packer.encode(&self.ints, tag as u8, exponent, &self.exception_bytes, out);
     }
 }
@@ -171,7 +172,7 @@ fn approximate_floats_as_decimals(
     for i in 0..values.len().min(8) {
         let value = values[i * values.len() / values.len().min(8)];
         let fits = |e: &u8| {
-            decimal::nearest_decimal(value, *e)
+            decimal::round_to_scaled_decimal_integer(value, *e)
                 .is_some_and(|(_, decimal)| distance(value, decimal).unsigned_abs() <= MAX_DECIMAL_ULPS)
         };
         if value.is_finite() && !fits(&exponent) {
@@ -189,9 +190,9 @@ fn approximate_floats_as_decimals(
     distances.clear();
     exception_rows.clear();
     let mut last =
-        values.iter().find_map(|v| decimal::nearest_decimal(*v, exponent)).map_or(0, |(int, _)| int);
+        values.iter().find_map(|v| decimal::round_to_scaled_decimal_integer(*v, exponent)).map_or(0, |(int, _)| int);
     for (row, &value) in values.iter().enumerate() {
-        if let Some((int, decimal)) = decimal::nearest_decimal(value, exponent) {
+        if let Some((int, decimal)) = decimal::round_to_scaled_decimal_integer(value, exponent) {
             last = int;
             distances.push(distance(value, decimal));
         } else {
@@ -229,7 +230,7 @@ fn float_bits_to_sortable_integer(bits: u64) -> i64 {
     (bits ^ sign.cast_unsigned() >> 1).cast_signed()
 }
 
-fn write_special_float_runs(exceptions: &[Exception], out: &mut Vec<u8>) {
+fn encode_special_float_value_runs(exceptions: &[Exception], out: &mut Vec<u8>) {
     if exceptions.is_empty() {
         return;
     }
@@ -256,7 +257,7 @@ fn write_special_float_runs(exceptions: &[Exception], out: &mut Vec<u8>) {
     }
 }
 
-fn read_special_float_runs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
+fn decode_special_float_value_runs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
     let runs = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;
@@ -285,14 +286,14 @@ fn read_special_float_runs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<
 }
 
 /// Decodes the row ranges `runs` of a column of `count` floats and appends them to `out`.
-pub(crate) fn decode(
+pub(crate) fn decode_float_column(
     bytes: &[u8],
     count: usize,
     runs: &[Range<usize>],
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     if count == 0 {
-        return ensure_bytes_are_empty(bytes);
+        return reject_trailing_bytes(bytes);
     }
 
     let tag = *bytes.first().ok_or(ChunkError::Truncated(0))?;
@@ -326,12 +327,13 @@ pub(crate) fn decode(
 
     let header = pack::Header::read(&mut reader)?;
     let exceptions =
-        if header.has_exceptions { read_special_float_runs(&mut reader, count)? } else { Vec::new() };
+        if header.has_exceptions { decode_special_float_value_runs(&mut reader, count)? } else { Vec::new() };
     let mut start = out.len();
     out.reserve(rows);
 
-    // In the near-decimal encoding, each value's distance from its decimal is stored after all
-    // packed integers. An extra empty row range at `count` moves the reader there.
+    // The near-decimal encoding stores all values rounded to decimals first, and then each value's
+    // rounding error. An extra empty range at `count` moves the reader past the rounded values, to
+    // the errors.
     let runs_to_end = (header.tag == Tag::NearDecimal as u8)
         .then(|| [runs, std::slice::from_ref(&(count..count))].concat());
     let runs = runs_to_end.as_deref().unwrap_or(runs);
@@ -342,18 +344,18 @@ pub(crate) fn decode(
         if header.exponent != 0 {
             return Err(ChunkError::Invalid("exponent"));
         }
-        pack::decode(&header, &mut reader, (count, runs), |block| {
+        pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
             out.extend(block.iter().map(|int| {
                 f64::from_bits(float_bits_to_sortable_integer(int.cast_unsigned()).cast_unsigned())
             }));
         })?;
     } else if header.exponent == 0 {
-        pack::decode(&header, &mut reader, (count, runs), |block| {
-            out.extend(block.iter().map(|int| decimal::integer_to_float(*int)));
+        pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
+            out.extend(block.iter().map(|int| decimal::scaled_integer_to_float(*int)));
         })?;
     } else {
-        pack::decode(&header, &mut reader, (count, runs), |block| {
-            out.extend(block.iter().map(|int| decimal::integer_to_float(*int) / power));
+        pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
+            out.extend(block.iter().map(|int| decimal::scaled_integer_to_float(*int) / power));
         })?;
     }
 
@@ -363,7 +365,7 @@ pub(crate) fn decode(
             return Err(ChunkError::Invalid("distances"));
         }
         let mut values = out[start..].iter_mut();
-        pack::decode(&header, &mut reader, (count, runs), |block| {
+        pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
             for (distance, value) in block.iter().zip(values.by_ref()) {
                 let bits = float_bits_to_sortable_integer(value.to_bits()).wrapping_add(*distance);
                 *value = f64::from_bits(float_bits_to_sortable_integer(bits.cast_unsigned()).cast_unsigned());

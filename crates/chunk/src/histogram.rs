@@ -22,8 +22,8 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use crate::bytes::{Reader, ensure_bytes_are_empty, push_varint, push_zigzag_varint};
-use crate::{ChunkError, Encoder, decode_timestamps, decode_values};
+use crate::bytes::{Reader, reject_trailing_bytes, push_varint, push_zigzag_varint};
+use crate::{ChunkError, Encoder, decode_timestamp_column, decode_float_column};
 
 /// The limit on the total spans and buckets of all rows in the columnar encoding. Beyond it,
 /// histograms are encoded one by one, so that a small input cannot make the decoder allocate much
@@ -32,7 +32,7 @@ const MAX_CELLS: usize = 1 << 22;
 const BY_COLUMNS: u8 = 0;
 const ONE_BY_ONE: u8 = 1;
 
-pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[H], out: &mut Vec<u8>) {
+pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[H], out: &mut Vec<u8>) {
     if histograms.is_empty() {
         return;
     }
@@ -43,7 +43,7 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     for histogram in &borrowed {
         // Search from the end, because a histogram nearly always has the bucket layout of the
         // previous one.
-        let existing = layouts.iter().rposition(|layout| have_same_layout(layout, histogram));
+        let existing = layouts.iter().rposition(|layout| have_same_bucket_layout(layout, histogram));
         layout_indices.push(existing.unwrap_or_else(|| {
             layouts.push(histogram);
             layouts.len() - 1
@@ -55,7 +55,7 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     if cells > MAX_CELLS || layouts.len() > 16 && layouts.len() > borrowed.len() / 2 {
         out.push(ONE_BY_ONE);
         for histogram in borrowed {
-            write_layout(histogram, out);
+            write_histogram_bucket_layout(histogram, out);
             out.push(histogram.reset_hint as u8);
             for value in [histogram.zero_count, histogram.count, histogram.sum]
                 .iter()
@@ -71,7 +71,7 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     out.push(BY_COLUMNS);
     push_varint(out, layouts.len() as u64);
     for layout in &layouts {
-        write_layout(layout, out);
+        write_histogram_bucket_layout(layout, out);
     }
 
     let mut writer = PartWriter { encoder, out };
@@ -105,7 +105,7 @@ impl PartWriter<'_> {
         let values: Vec<i64> = values.collect();
         let mut part = std::mem::take(&mut self.encoder.part_bytes);
         part.clear();
-        self.encoder.encode_timestamps(&values, &mut part);
+        self.encoder.encode_timestamp_column(&values, &mut part);
         self.write_length_prefixed_column(part);
     }
 
@@ -115,7 +115,7 @@ impl PartWriter<'_> {
         field_values.clear();
         field_values.extend(values);
         part.clear();
-        self.encoder.encode_values(&field_values, &mut part);
+        self.encoder.encode_float_column(&field_values, &mut part);
         self.encoder.field_values = field_values;
         self.write_length_prefixed_column(part);
     }
@@ -129,16 +129,16 @@ impl PartWriter<'_> {
 
 /// Appends the layout of `histogram` to `out`: its schema, zero threshold, spans, boundaries and
 /// numbers of buckets, but not its hint, counts or sum.
-pub fn encode_layout(histogram: &Histogram, out: &mut Vec<u8>) {
-    write_layout(histogram, out);
+pub fn encode_histogram_bucket_layout(histogram: &Histogram, out: &mut Vec<u8>) {
+    write_histogram_bucket_layout(histogram, out);
 }
 
-/// Decodes the output of [`encode_layout`] at the start of `bytes`. Returns a histogram of that
+/// Decodes the output of [`encode_histogram_bucket_layout`] at the start of `bytes`. Returns a histogram of that
 /// layout with all buckets 0, and the number of bytes consumed. More than `max_buckets` positive or
 /// negative buckets are rejected before they are allocated.
-pub fn decode_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usize), ChunkError> {
+pub fn decode_histogram_bucket_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usize), ChunkError> {
     let mut reader = Reader::new(bytes);
-    let layout = read_layout(&mut reader, 0)?;
+    let layout = read_histogram_bucket_layout(&mut reader, 0)?;
     if layout.positive > max_buckets || layout.negative > max_buckets {
         return Err(ChunkError::Invalid("number of buckets"));
     }
@@ -148,9 +148,9 @@ pub fn decode_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usi
     Ok((histogram, bytes.len() - reader.remaining_bytes()))
 }
 
-/// Whether two histograms are equal in everything that [`encode_layout`] writes.
-pub fn is_same_layout(a: &Histogram, b: &Histogram) -> bool {
-    have_same_layout(a, b)
+/// Whether two histograms are equal in everything that [`encode_histogram_bucket_layout`] writes.
+pub fn is_same_histogram_bucket_layout(a: &Histogram, b: &Histogram) -> bool {
+    have_same_bucket_layout(a, b)
 }
 
 /// Returns the number of positive and negative spans.
@@ -162,7 +162,7 @@ fn are_bitwise_equal(a: &[f64], b: &[f64]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.to_bits() == b.to_bits())
 }
 
-fn have_same_layout(a: &Histogram, b: &Histogram) -> bool {
+fn have_same_bucket_layout(a: &Histogram, b: &Histogram) -> bool {
     let same_boundaries = match (&a.custom_values, &b.custom_values) {
         (None, None) => true,
         (Some(a), Some(b)) => Arc::ptr_eq(a, b) || are_bitwise_equal(a, b),
@@ -177,7 +177,7 @@ fn have_same_layout(a: &Histogram, b: &Histogram) -> bool {
         && a.negative_spans == b.negative_spans
 }
 
-fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
+fn write_histogram_bucket_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     out.push(u8::from(histogram.integer) | u8::from(histogram.custom_values.is_some()) << 1);
     out.extend_from_slice(&histogram.schema.to_le_bytes());
     out.extend_from_slice(&histogram.zero_threshold.to_bits().to_le_bytes());
@@ -198,7 +198,8 @@ fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     }
 }
 
-/// A decoded layout: a histogram without counts, and its numbers of positive and negative buckets.
+/// A decoded bucket layout: a histogram without counts, and its numbers of positive and negative
+/// buckets.
 struct Layout {
     template: Histogram,
     positive: usize,
@@ -207,7 +208,7 @@ struct Layout {
 
 /// Reads a histogram's bucket layout, and checks that the remaining input has at least
 /// `bucket_bytes` per bucket. If `bucket_bytes` is 0, the caller must bound the number of buckets.
-fn read_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, ChunkError> {
+fn read_histogram_bucket_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, ChunkError> {
     let flags = reader.read_u8()?;
     if flags > 3 {
         return Err(ChunkError::Invalid("flag of a histogram"));
@@ -250,9 +251,9 @@ fn decode_reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
     }
 }
 
-pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) -> Result<(), ChunkError> {
+pub(crate) fn decode_native_histograms(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) -> Result<(), ChunkError> {
     if count == 0 {
-        return ensure_bytes_are_empty(bytes);
+        return reject_trailing_bytes(bytes);
     }
     let mut reader = Reader::new(bytes);
     match reader.read_u8()? {
@@ -268,7 +269,7 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) 
 }
 
 fn decode_single_histogram(reader: &mut Reader<'_>) -> Result<Histogram, ChunkError> {
-    let layout = read_layout(reader, 8)?;
+    let layout = read_histogram_bucket_layout(reader, 8)?;
     let mut histogram = layout.template;
     histogram.reset_hint = decode_reset_hint(i64::from(reader.read_u8()?))?;
     histogram.zero_count = f64::from_bits(reader.read_u64_le()?);
@@ -293,21 +294,21 @@ fn decode_columnar_histograms(
     let len = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of layouts")?;
     let mut layouts = Vec::with_capacity(len);
     for _ in 0..len {
-        layouts.push(read_layout(reader, 2)?);
+        layouts.push(read_histogram_bucket_layout(reader, 2)?);
     }
 
     let mut layout_indices = Vec::new();
     if len > 1 {
-        decode_timestamps(read_length_prefixed_column(reader)?, count, &mut layout_indices)?;
+        decode_timestamp_column(read_length_prefixed_column(reader)?, count, &mut layout_indices)?;
     } else {
         layout_indices.resize(count, 0);
     }
 
     let mut hints = Vec::new();
-    decode_timestamps(read_length_prefixed_column(reader)?, count, &mut hints)?;
+    decode_timestamp_column(read_length_prefixed_column(reader)?, count, &mut hints)?;
     let [mut zero_counts, mut counts, mut sums] = [const { Vec::new() }; 3];
     for column in [&mut zero_counts, &mut counts, &mut sums] {
-        decode_values(read_length_prefixed_column(reader)?, count, column)?;
+        decode_float_column(read_length_prefixed_column(reader)?, count, column)?;
     }
 
     // Group the histograms' rows by bucket layout, keeping their order.
@@ -334,7 +335,7 @@ fn decode_columnar_histograms(
         }
         for bucket in 0..layout.positive + layout.negative {
             bucket_counts.clear();
-            decode_values(read_length_prefixed_column(reader)?, rows.len(), &mut bucket_counts)?;
+            decode_float_column(read_length_prefixed_column(reader)?, rows.len(), &mut bucket_counts)?;
             for (&row, &value) in rows.iter().zip(&bucket_counts) {
                 let histogram = &mut histograms[row];
                 if bucket < layout.positive {

@@ -26,7 +26,7 @@ mod histogram;
 mod pack;
 
 pub use float::Tag;
-pub use histogram::{decode_layout, encode_layout, is_same_layout};
+pub use histogram::{decode_histogram_bucket_layout, encode_histogram_bucket_layout, is_same_histogram_bucket_layout};
 
 use std::borrow::Borrow;
 use std::ops::Range;
@@ -34,31 +34,34 @@ use std::sync::Arc;
 
 use model::Histogram;
 
-/// The maximum number of rows in a column. Decoding rejects a larger count before allocating
-/// anything.
+/// The maximum number of values (rows) in a compressed column of samples. Decoding rejects a larger
+/// count before allocating anything.
 pub const MAX_ROWS: usize = 1 << 16;
 
-/// The reason why a column cannot be decoded.
+/// The reason why a compressed column (an array of floats, timestamps or histograms) cannot be
+/// decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The bytes end in the middle of the column, at the given offset.
+    /// The compressed column of samples is truncated at the given byte offset.
     #[error("column is truncated at byte {0}")]
     Truncated(usize),
-    /// The given number of bytes remain after the end of the column.
+    /// The given number of unexpected bytes remain after the end of a compressed column of samples.
     #[error("column has {0} trailing bytes")]
     Trailing(usize),
-    /// The first byte specifies an encoding that this version does not support.
+    /// The first byte of a compressed column of samples specifies an encoding that this version
+    /// does not support.
     #[error("unknown column encoding {0}")]
     UnknownTag(u8),
-    /// The named field of the column has a value that no encoder writes.
+    /// The named field of a compressed column of samples has a value that no encoder writes.
     #[error("column has an invalid {0}")]
     Invalid(&'static str),
-    /// The column has more rows than [`MAX_ROWS`].
+    /// The compressed column of samples has more values than [`MAX_ROWS`].
     #[error("column of {0} rows is larger than the limit of {MAX_ROWS}")]
     TooManyRows(usize),
 }
 
-/// Encodes columns, and reuses its scratch buffers between calls.
+/// Compresses columns (arrays of floats, timestamps or histograms), and reuses its scratch buffers
+/// between calls.
 #[derive(Debug, Default)]
 pub struct Encoder {
     packer: pack::Packer,
@@ -80,58 +83,60 @@ impl Encoder {
 
     /// Appends the encoded column of `values` to `out` and returns the chosen encoding. An empty
     /// column takes no bytes.
-    pub fn encode_values(&mut self, values: &[f64], out: &mut Vec<u8>) -> Tag {
-        float::encode(self, values, out)
+    pub fn encode_float_column(&mut self, values: &[f64], out: &mut Vec<u8>) -> Tag {
+        float::encode_float_column(self, values, out)
     }
 
     /// Appends an encoded column of timestamps to `out`. They may be any integers in any order;
     /// regular intervals take no space per row. An empty column takes no bytes.
-    pub fn encode_timestamps(&mut self, timestamps: &[i64], out: &mut Vec<u8>) {
+    pub fn encode_timestamp_column(&mut self, timestamps: &[i64], out: &mut Vec<u8>) {
         if !timestamps.is_empty() {
             self.packer.encode(timestamps, Tag::Integers as u8, 0, &[], out);
         }
     }
 
     /// Appends the encoded column of `histograms` to `out`. An empty column takes no bytes.
-    pub fn encode_histograms<H: Borrow<Histogram>>(&mut self, histograms: &[H], out: &mut Vec<u8>) {
-        histogram::encode(self, histograms, out);
+    pub fn encode_histogram_column<H: Borrow<Histogram>>(&mut self, histograms: &[H], out: &mut Vec<u8>) {
+        histogram::encode_native_histograms(self, histograms, out);
     }
 }
 
 /// Decodes a column of `count` floats and appends them to `out`. After an error, `out` may hold
 /// some of them.
-pub fn decode_values(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
-    decode_rows(bytes, count, 0..count, out)
+pub fn decode_float_column(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
+    decode_float_column_range(bytes, count, 0..count, out)
 }
 
-/// Decodes only the floats in `rows`, clamped to `count`, like [`decode_values`]. Corruption in
-/// data that these rows do not depend on may go undetected.
-pub fn decode_rows(
+/// Decodes the index range `rows` of a compressed column of `count` floats, like
+/// [`decode_float_column`]. The range is clamped to `count`. Corruption in data that the range does
+/// not depend on may go undetected.
+pub fn decode_float_column_range(
     bytes: &[u8],
     count: usize,
     rows: Range<usize>,
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     let end = rows.end.min(count);
-    decode_row_ranges(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
+    decode_float_column_ranges(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
 }
 
-/// Decodes the floats in several row ranges, like [`decode_rows`]. The ranges must be ascending,
-/// must not overlap and must end within `count`.
-pub fn decode_row_ranges(
+/// Decodes several index ranges of a compressed column of floats, like
+/// [`decode_float_column_range`]. The ranges must be ascending, must not overlap and must end
+/// within `count`.
+pub fn decode_float_column_ranges(
     bytes: &[u8],
     count: usize,
     runs: &[Range<usize>],
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
-    float::decode(bytes, check_row_count(count)?, runs, out)
+    float::decode_float_column(bytes, ensure_row_count_within_limit(count)?, runs, out)
 }
 
 /// Decodes a column of `count` integers and appends them to `out`. After an error, `out` may hold
 /// some of them.
-pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
-    if check_row_count(count)? == 0 {
-        return bytes::ensure_bytes_are_empty(bytes);
+pub fn decode_timestamp_column(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
+    if ensure_row_count_within_limit(count)? == 0 {
+        return bytes::reject_trailing_bytes(bytes);
     }
 
     let mut reader = bytes::Reader::new(bytes);
@@ -144,7 +149,7 @@ pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Resu
     }
 
     out.reserve(count);
-    pack::decode(&header, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
+    pack::decode_bit_packed_integers(&header, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
         out.extend_from_slice(block)
     })?;
     reader.ensure_no_trailing_bytes()
@@ -152,14 +157,14 @@ pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Resu
 
 /// Decodes a column of `count` histograms and appends them to `out`. After an error, `out` may hold
 /// some of them.
-pub fn decode_histograms(
+pub fn decode_histogram_column(
     bytes: &[u8],
     count: usize,
     out: &mut Vec<Arc<Histogram>>,
 ) -> Result<(), ChunkError> {
-    histogram::decode(bytes, check_row_count(count)?, out)
+    histogram::decode_native_histograms(bytes, ensure_row_count_within_limit(count)?, out)
 }
 
-fn check_row_count(count: usize) -> Result<usize, ChunkError> {
+fn ensure_row_count_within_limit(count: usize) -> Result<usize, ChunkError> {
     if count > MAX_ROWS { Err(ChunkError::TooManyRows(count)) } else { Ok(count) }
 }

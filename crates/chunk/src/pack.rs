@@ -22,21 +22,23 @@ use crate::ChunkError;
 use crate::bits::{self, BLOCK_LEN, Block};
 use crate::bytes::{Reader, push_varint, push_zigzag_varint, unzigzag, zigzag};
 
-/// How the packed residuals are derived from the column's values, after division by the divisor.
+/// The delta encoding that turns a column's integers, after division by their common divisor, into
+/// residuals: the small numbers that are bit-packed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum DeltaKind {
-    /// Each residual is the value's difference to the column's smallest value, which is stored as
-    /// the base.
+    /// Each bit-packed number is a value minus the smallest value, which the column's header stores
+    /// as `base`.
     FromMinimum = 0,
-    /// Each residual is the zigzag-encoded difference to the previous value. The column's first
-    /// value is stored as the base.
+    /// Each bit-packed number is the zigzag-encoded difference to the previous value. The column's
+    /// header stores the first value as `base`.
     Delta = 1,
-    /// Each residual is the difference to the previous value, minus the smallest such difference.
-    /// The first value is stored as the base, and the smallest difference as the parameter.
+    /// Each bit-packed number is the difference to the previous value, minus the smallest such
+    /// difference. The column's header stores the first value as `base` and the smallest difference
+    /// as `parameter`.
     DeltaAboveMinimum = 2,
-    /// Each residual is the zigzag-encoded difference of consecutive deltas. The first value is
-    /// stored as the base, and the first delta as the parameter.
+    /// Each bit-packed number is the zigzag-encoded difference of consecutive deltas. The column's
+    /// header stores the first value as `base` and the first delta as `parameter`.
     DeltaOfDelta = 3,
 }
 
@@ -44,8 +46,8 @@ const DELTA_KINDS: [DeltaKind; 4] =
     [DeltaKind::FromMinimum, DeltaKind::Delta, DeltaKind::DeltaAboveMinimum, DeltaKind::DeltaOfDelta];
 
 impl DeltaKind {
-    /// Returns the number of leading values that have no residual, because the base and the
-    /// parameter in the column header determine them.
+    /// Returns the number of leading values that this delta encoding does not bit-pack, because
+    /// they follow from the column's header.
     fn implicit_value_count(self) -> usize {
         match self {
             Self::FromMinimum => 0,
@@ -61,13 +63,15 @@ const PATCH_WIDTHS: [u8; 32] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 28, 32, 36, 40,
     45, 50, 57, 64,
 ];
-/// The maximum number of patches (outliers whose high bits are stored separately) in a mini-block.
+/// The maximum number of outliers in a block of 32 bit-packed integers. An outlier's high bits are
+/// stored separately, as a patch.
 const MAX_PATCHES: u32 = 16;
-/// The number of patched outliers in a mini-block from which their positions are stored as a 32-bit
-/// mask instead of 5 bits each.
+/// If a block of 32 bit-packed integers has at least this many outliers, their positions are stored
+/// as a 32-bit mask instead of 5 bits each.
 const MIN_PATCHES_FOR_MASK: u32 = 7;
 
-/// For each bit width, the code of the smallest patch width that holds it.
+/// Maps the number of an outlier's separately stored high bits to the index of the smallest entry
+/// of `PATCH_WIDTHS` that holds them.
 const PATCH_CODE: [u8; 65] = {
     let mut table = [0u8; 65];
     let mut width = 1;
@@ -82,8 +86,8 @@ const PATCH_CODE: [u8; 65] = {
     table
 };
 
-/// The encoding parameters of one mini-block. A block of zeros takes no bytes, only its bit in the
-/// bitmap.
+/// How one block of up to 32 integers is bit-packed. A block of zeros takes no bytes; it is only
+/// marked in the bitmap that precedes the blocks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Plan {
     bytes: u16,
@@ -92,12 +96,13 @@ struct Plan {
     patch_code: u8,
 }
 
-fn patch_positions_len(patches: u32) -> usize {
+fn encoded_size_of_outlier_positions(patches: u32) -> usize {
     if patches >= MIN_PATCHES_FOR_MASK { 4 } else { (patches as usize * 5).div_ceil(8) }
 }
 
-/// Returns the smallest encoding of a mini-block of at most 32 `values`.
-fn choose_block_encoding(values: &[u64]) -> Plan {
+/// Returns the bit width and outlier encoding that pack a block of at most 32 `values` into the
+/// fewest bytes.
+fn choose_smallest_bit_packing_for_block(values: &[u64]) -> Plan {
     if values.iter().fold(0, |bits, v| bits | *v) == 0 {
         return Plan::default();
     }
@@ -123,14 +128,15 @@ fn choose_block_encoding(values: &[u64]) -> Plan {
             break;
         }
 
-        // Try the next shorter bit length that occurs among the values, or 0, as the block's width.
+        // Try packing the block at the next shorter bit length that occurs among its values, or 0.
+        // Longer values become outliers.
         let shorter = lengths & ((1u64 << (width - 1)) - 1);
         width = 64 - shorter.leading_zeros();
         let patch_code = PATCH_CODE[(longest - width) as usize];
         let patch_width = u32::from(PATCH_WIDTHS[usize::from(patch_code)]);
         let bytes = bytes_at(width)
             + 1
-            + patch_positions_len(patches)
+            + encoded_size_of_outlier_positions(patches)
             + bits::packed_len(patches as usize, patch_width);
         if bytes < usize::from(best.bytes) {
             best = Plan { bytes: bytes as u16, width: width as u8, patches: patches as u8, patch_code };
@@ -139,7 +145,7 @@ fn choose_block_encoding(values: &[u64]) -> Plan {
     best
 }
 
-fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8>) {
+fn write_bit_packed_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8>) {
     let width = u32::from(plan.width);
     let patches = u32::from(plan.patches);
     if patches == 0 {
@@ -163,20 +169,20 @@ fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8
     if patches >= MIN_PATCHES_FOR_MASK {
         out.extend_from_slice(&mask.to_le_bytes());
     } else {
-        for (position, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
+        for (position, i) in scratch.iter_mut().zip(positions_of_set_bits(mask)) {
             *position = u64::from(i);
         }
         bits::pack_bits(&scratch[..patches as usize], 5, out);
     }
 
-    for (high, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
+    for (high, i) in scratch.iter_mut().zip(positions_of_set_bits(mask)) {
         *high = values[i as usize] >> width;
     }
     bits::pack_bits(&scratch[..patches as usize], u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]), out);
 }
 
 /// Iterates over the positions of the set bits in ascending order.
-fn set_bit_positions(mut mask: u32) -> impl Iterator<Item = u32> {
+fn positions_of_set_bits(mut mask: u32) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let position = (mask != 0).then(|| mask.trailing_zeros());
         mask &= mask.wrapping_sub(1);
@@ -184,8 +190,8 @@ fn set_bit_positions(mut mask: u32) -> impl Iterator<Item = u32> {
     })
 }
 
-/// A candidate encoding of a column with one kind of deltas: the residuals, and the encoding
-/// parameters of their mini-blocks.
+/// One candidate delta encoding of a column of integers: the resulting small numbers (residuals),
+/// and how each block of 32 of them is bit-packed.
 #[derive(Debug, Default)]
 struct Candidate {
     residuals: Vec<u64>,
@@ -194,8 +200,9 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Estimates the size of the residuals in bits, assuming one width for each group of eight.
-    fn estimate_bits(&self) -> u32 {
+    /// Estimates the bit-packed size of the delta-encoded integers, in bits, assuming one bit width
+    /// for each group of eight.
+    fn estimate_packed_size_in_bits(&self) -> u32 {
         let length = |eight: &[u64]| 64 - eight.iter().fold(0, |bits, r| bits | *r).leading_zeros();
         let (eights, rest) = self.residuals.as_chunks::<8>();
         eights.iter().map(|eight| 8 * length(eight)).sum::<u32>() + length(rest) * rest.len() as u32
@@ -203,19 +210,19 @@ impl Candidate {
 
     /// Chooses the encoding of every mini-block (up to 32 integers) and returns their total size in
     /// bytes, including the bitmap of blocks that are not all zeros.
-    fn choose_block_encodings(&mut self) -> usize {
+    fn choose_bit_packing_for_each_block(&mut self) -> usize {
         self.plans.clear();
         let mut bytes = 0;
         for block in self.residuals.chunks(BLOCK_LEN) {
-            let plan = choose_block_encoding(block);
+            let plan = choose_smallest_bit_packing_for_block(block);
             bytes += usize::from(plan.bytes);
             self.plans.push(plan);
         }
-        bytes + mini_block_bitmap_bytes(self.plans.len())
+        bytes + nonzero_block_bitmap_size(self.plans.len())
     }
 }
 
-fn mini_block_bitmap_bytes(blocks: usize) -> usize {
+fn nonzero_block_bitmap_size(blocks: usize) -> usize {
     if blocks < 2 { 0 } else { blocks.div_ceil(8) }
 }
 
@@ -227,8 +234,9 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// Bit-packs the non-empty `values` and appends them to `out`, after a header with the caller's
-    /// `tag` and `exponent` (four bits each) and the already encoded `exceptions`.
+    /// Bit-packs the non-empty `values` and appends them to `out`, after a header. The header holds
+    /// the caller's `tag` and `exponent` (four bits each), and is followed by `exceptions`: the
+    /// already encoded floats that the integers do not represent.
     pub(crate) fn encode(
         &mut self,
         values: &[i64],
@@ -241,11 +249,12 @@ impl Packer {
         let (first, min, divisor) = self.subtract_minimum_and_divide_by_gcd(values);
         self.compute_residuals_for_each_delta_encoding();
 
-        // Compute the exact size only for the two delta kinds with the smallest estimates.
+        // Compute the exact packed size only for the two delta encodings with the smallest
+        // estimated sizes.
         let mut estimates = [(u32::MAX, 0); 4];
         for (index, candidate) in self.candidates.iter().enumerate() {
             if values.len() >= DELTA_KINDS[index].implicit_value_count() {
-                estimates[index] = (candidate.estimate_bits(), index);
+                estimates[index] = (candidate.estimate_packed_size_in_bits(), index);
             }
         }
         estimates.sort_unstable();
@@ -256,7 +265,7 @@ impl Packer {
                 continue;
             }
             let candidate = &mut self.candidates[index];
-            let size = candidate.choose_block_encodings() + usize::from(index >= 2);
+            let size = candidate.choose_bit_packing_for_each_block() + usize::from(index >= 2);
             if size < best.1 {
                 best = (index, size);
             }
@@ -281,7 +290,7 @@ impl Packer {
 
         if chosen.plans.len() >= 2 {
             let bitmap = out.len();
-            out.resize(bitmap + mini_block_bitmap_bytes(chosen.plans.len()), 0);
+            out.resize(bitmap + nonzero_block_bitmap_size(chosen.plans.len()), 0);
             for (i, plan) in chosen.plans.iter().enumerate() {
                 out[bitmap + i / 8] |= u8::from(plan.bytes > 0) << (i % 8);
             }
@@ -290,7 +299,7 @@ impl Packer {
         let mut scratch = [0; BLOCK_LEN];
         for (block, plan) in chosen.residuals.chunks(BLOCK_LEN).zip(&chosen.plans) {
             if plan.bytes > 0 {
-                write_block(block, *plan, &mut scratch, out);
+                write_bit_packed_block(block, *plan, &mut scratch, out);
             } else if chosen.plans.len() == 1 {
                 out.push(0);
             }
@@ -310,8 +319,9 @@ impl Packer {
 
         self.scaled.clear();
         self.scaled.extend(values.iter().map(|v| v.wrapping_sub(min)));
-        // Use a divisor only if the values span less than 2^61. With a wider range, deltas of
-        // deltas could wrap, which is exact only without a divisor.
+        // Divide the values by a common divisor only if they span less than 2^61. With a wider
+        // range, deltas of deltas could overflow, and wrapped results decode correctly only if
+        // nothing was divided.
         let is_narrow = max.wrapping_sub(min).cast_unsigned() < 1 << 61;
         let all_bits = self.scaled.iter().fold(0, |bits, v| bits | *v);
         if !is_narrow || all_bits == 0 {
@@ -390,7 +400,7 @@ fn gcd_of_odd_numbers(mut a: u64, mut b: u64) -> u64 {
     a
 }
 
-/// The fields before a packed column's exceptions and mini-blocks.
+/// The header of a bit-packed column of integers, with the parameters needed to decode it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
     pub(crate) tag: u8,
@@ -424,8 +434,8 @@ impl Header {
     }
 }
 
-/// The still packed sections of a stored mini-block: the low bits of its integers, and the
-/// positions and high bits of its outliers.
+/// A block of up to 32 bit-packed integers that is not unpacked yet: the low bits of all integers,
+/// and the positions and high bits of its outliers.
 struct PackedBlock<'a> {
     width: u32,
     bits: &'a [u8],
@@ -436,7 +446,8 @@ struct PackedBlock<'a> {
 }
 
 impl<'a> PackedBlock<'a> {
-    /// Reads the sections of a mini-block of `count` integers without unpacking them.
+    /// Reads a bit-packed block of `count` integers and splits it into its sections, without
+    /// unpacking them.
     #[inline]
     fn read(reader: &mut Reader<'a>, count: usize) -> Result<Self, ChunkError> {
         let header = reader.read_u8()?;
@@ -451,7 +462,7 @@ impl<'a> PackedBlock<'a> {
         };
 
         let bits = reader.read_bytes(bits::packed_len(count, width))?;
-        let positions = reader.read_bytes(patch_positions_len(patches as u32))?;
+        let positions = reader.read_bytes(encoded_size_of_outlier_positions(patches as u32))?;
         let patch_bits = reader.read_bytes(bits::packed_len(patches, patch_width))?;
         Ok(Self { width, bits, patches, positions, patch_width, patch_bits })
     }
@@ -472,7 +483,7 @@ impl<'a> PackedBlock<'a> {
         if (self.patches as u32) < MIN_PATCHES_FOR_MASK {
             (0..self.patches).map(|index| positions >> (5 * index)).zip(&highs).for_each(patch);
         } else if positions.count_ones() as usize == self.patches {
-            set_bit_positions(positions).zip(&highs).for_each(patch);
+            positions_of_set_bits(positions).zip(&highs).for_each(patch);
         } else {
             return Err(ChunkError::Invalid("patch mask"));
         }
@@ -480,13 +491,13 @@ impl<'a> PackedBlock<'a> {
     }
 }
 
-/// Decodes a packed column of `count` (at least 1) integers after its header, and passes those in
-/// the ascending `runs` to `sink`, at most 32 at a time.
+/// Decodes a bit-packed column of `count` (at least 1) integers after its header. Passes the
+/// integers in `runs`, which are ascending index ranges, to `sink`, at most 32 at a time.
 ///
-/// Other mini-blocks are decoded only as far as the runs depend on them. The reader stops after the
-/// last run, which may be an empty one at `count`.
+/// Blocks outside these ranges are decoded only as far as the ranges depend on them. The reader
+/// stops after the last range, which may be an empty one at `count`.
 #[inline]
-pub(crate) fn decode(
+pub(crate) fn decode_bit_packed_integers(
     header: &Header,
     reader: &mut Reader<'_>,
     (count, mut runs): (usize, &[Range<usize>]),
@@ -495,7 +506,7 @@ pub(crate) fn decode(
     let implicit = header.kind.implicit_value_count();
     let packed = count.checked_sub(implicit).ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK_LEN);
-    let bitmap = reader.read_bytes(mini_block_bitmap_bytes(blocks))?;
+    let bitmap = reader.read_bytes(nonzero_block_bitmap_size(blocks))?;
 
     let mut sink = |runs: &[Range<usize>], first: usize, ints: &[i64]| {
         for run in runs.iter().take_while(|run| run.start < first + ints.len()) {
@@ -591,7 +602,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn assert_integers_round_trip(values: &[i64]) -> usize {
+    fn assert_bit_packing_round_trips(values: &[i64]) -> usize {
         let mut bytes = Vec::new();
         Packer::default().encode(values, 3, 0, &[], &mut bytes);
         let count = values.len();
@@ -599,7 +610,7 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let header = Header::read(&mut reader).unwrap();
             let mut out = Vec::new();
-            decode(&header, &mut reader, (count, &[rows.clone(), count..count]), |block| {
+            decode_bit_packed_integers(&header, &mut reader, (count, &[rows.clone(), count..count]), |block| {
                 out.extend_from_slice(block)
             })
             .unwrap();
@@ -610,58 +621,58 @@ mod tests {
     }
 
     #[test]
-    fn regular_patterns_encode_compactly() {
+    fn regular_integer_sequences_are_bit_packed_compactly() {
         let ramp: Vec<i64> = (0..480).map(|i| 1_700_000_000_000 + 15_000 * i).collect();
         assert!(
-            assert_integers_round_trip(&ramp) <= 14,
+            assert_bit_packing_round_trips(&ramp) <= 14,
             "regular timestamps: {}",
-            assert_integers_round_trip(&ramp)
+            assert_bit_packing_round_trips(&ramp)
         );
         let pages: Vec<i64> = (0..480).map(|i| 4096 * 77 * (i * i % 5)).collect();
         assert!(
-            assert_integers_round_trip(&pages) <= 250,
+            assert_bit_packing_round_trips(&pages) <= 250,
             "multiples of one number: {}",
-            assert_integers_round_trip(&pages)
+            assert_bit_packing_round_trips(&pages)
         );
         let mut spike = vec![5; 480];
         spike[100] = 1 << 40;
         assert!(
-            assert_integers_round_trip(&spike) <= 32,
+            assert_bit_packing_round_trips(&spike) <= 32,
             "one outlier: {}",
-            assert_integers_round_trip(&spike)
+            assert_bit_packing_round_trips(&spike)
         );
-        assert_eq!(assert_integers_round_trip(&[i64::MIN]), 11);
+        assert_eq!(assert_bit_packing_round_trips(&[i64::MIN]), 11);
     }
 
     #[test]
     fn extreme_integers_round_trip_despite_wrapping_deltas() {
-        assert_integers_round_trip(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
-        assert_integers_round_trip(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
-        assert_integers_round_trip(&[0, 1 << 60, 0, -(1 << 60), 0]);
-        assert_integers_round_trip(&[0, 6 << 58, 0, 0]);
+        assert_bit_packing_round_trips(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
+        assert_bit_packing_round_trips(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
+        assert_bit_packing_round_trips(&[0, 1 << 60, 0, -(1 << 60), 0]);
+        assert_bit_packing_round_trips(&[0, 6 << 58, 0, 0]);
     }
 
     proptest! {
         #[test]
-        fn arbitrary_integers_round_trip(
+        fn arbitrary_integers_round_trip_through_bit_packing(
             values in prop::collection::vec(any::<i64>(), 1..200),
             shift in 0u32..64,
             factor in 1i64..10_000,
         ) {
             let small: Vec<i64> = values.iter().map(|v| v >> shift).collect();
-            assert_integers_round_trip(&small);
+            assert_bit_packing_round_trips(&small);
             let multiples: Vec<i64> = small.iter().map(|v| (v >> 16).wrapping_mul(factor)).collect();
-            assert_integers_round_trip(&multiples);
+            assert_bit_packing_round_trips(&multiples);
             let sums: Vec<i64> = multiples.iter().scan(0i64, |sum, v| { *sum = sum.wrapping_add(*v); Some(*sum) }).collect();
-            assert_integers_round_trip(&sums);
+            assert_bit_packing_round_trips(&sums);
             let rising = small.iter().scan(0i64, |sum, v| { *sum += 1000 + (v & 63) * factor; Some(*sum) });
             let rising: Vec<i64> = rising.collect();
-            assert_integers_round_trip(&rising);
-            assert_integers_round_trip(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
+            assert_bit_packing_round_trips(&rising);
+            assert_bit_packing_round_trips(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
         }
 
         #[test]
-        fn outliers_round_trip(
+        fn integers_with_outliers_round_trip_through_bit_packing(
             mut values in prop::collection::vec(0i64..9, 1..200),
             outliers in prop::collection::vec((any::<prop::sample::Index>(), any::<i64>(), 0u32..60), 0..20),
         ) {
@@ -669,15 +680,15 @@ mod tests {
                 let position = position.index(values.len());
                 values[position] = value >> shift;
             }
-            assert_integers_round_trip(&values);
+            assert_bit_packing_round_trips(&values);
         }
 
         #[test]
-        fn arbitrary_bytes_decode_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
+        fn bit_packing_decoder_fails_or_returns_the_expected_count_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
             let mut reader = Reader::new(&bytes);
             let mut rows = 0;
             if let Ok(head) = Header::read(&mut reader)
-                && decode(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| rows += block.len()).is_ok()
+                && decode_bit_packed_integers(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| rows += block.len()).is_ok()
             {
                 prop_assert_eq!(rows, count);
             }

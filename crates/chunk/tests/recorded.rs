@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 
-use chunk::{Encoder, decode_values};
+use chunk::{Encoder, decode_float_column};
 
 fn read_u64_words(path: &Path) -> Vec<u64> {
     let bytes = fs::read(path).expect("the file is readable");
@@ -15,7 +15,7 @@ fn read_u64_words(path: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn recorded_values_round_trip_and_compress_well() {
+fn real_exporter_values_round_trip_and_compress_well() {
     let Some(dir) = std::env::var_os("ISOBAR_RECORDED_DIR") else {
         println!("skipped: tier recorded: ISOBAR_RECORDED_DIR is not set");
         return;
@@ -44,8 +44,8 @@ fn recorded_values_round_trip_and_compress_well() {
                 for block in values.chunks(rows_per_block) {
                     bytes.clear();
                     out.clear();
-                    let tag = encoder.encode_values(block, &mut bytes) as usize;
-                    decode_values(&bytes, block.len(), &mut out).unwrap();
+                    let tag = encoder.encode_float_column(block, &mut bytes) as usize;
+                    decode_float_column(&bytes, block.len(), &mut out).unwrap();
                     assert!(block.iter().zip(&out).all(|(a, b)| a.to_bits() == b.to_bits()));
                     samples += block.len();
                     size += bytes.len();

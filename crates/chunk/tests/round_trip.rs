@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use chunk::{
-    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_row_ranges, decode_rows, decode_timestamps,
-    decode_values,
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_histogram_column, decode_float_column_ranges, decode_float_column_range, decode_timestamp_column,
+    decode_float_column,
 };
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
@@ -13,16 +13,16 @@ use proptest::prelude::*;
 
 fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
     let mut bytes = Vec::new();
-    let tag = Encoder::new().encode_values(values, &mut bytes);
+    let tag = Encoder::new().encode_float_column(values, &mut bytes);
     let mut out = vec![42.0];
-    decode_values(&bytes, values.len(), &mut out)
+    decode_float_column(&bytes, values.len(), &mut out)
         .unwrap_or_else(|e| panic!("{e}: {values:?} as {bytes:02x?}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&out[1..]), bits(values));
 
     for (from, to) in (0..values.len()).step_by(11).flat_map(|from| [(from, from + 40), (from / 2, from)]) {
         out.truncate(1);
-        decode_rows(&bytes, values.len(), from..to, &mut out).expect("a row range of a valid column decodes");
+        decode_float_column_range(&bytes, values.len(), from..to, &mut out).expect("a row range of a valid column decodes");
         assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
     }
 
@@ -30,7 +30,7 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
         let runs: Vec<_> =
             (1..=values.len()).step_by(step).map(|from| from..values.len().min(from + width)).collect();
         out.truncate(1);
-        decode_row_ranges(&bytes, values.len(), &runs, &mut out)
+        decode_float_column_ranges(&bytes, values.len(), &runs, &mut out)
             .expect("row ranges of a valid column decode");
         assert!(
             runs.into_iter().flat_map(|run| bits(&values[run])).eq(bits(&out[1..])),
@@ -40,7 +40,7 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
 
     for cut in 0..bytes.len() {
         // A truncated constant column is still a valid column.
-        let result = decode_values(&bytes[..cut], values.len(), &mut Vec::new());
+        let result = decode_float_column(&bytes[..cut], values.len(), &mut Vec::new());
         assert!(tag == Tag::Constant || result.is_err(), "a truncated column decoded");
     }
     (tag, bytes.len())
@@ -93,20 +93,20 @@ fn float_encoding_is_chosen_by_value_pattern() {
 }
 
 #[test]
-fn too_many_rows_are_rejected_before_allocation() {
+fn chunk_decoder_rejects_too_many_samples_before_allocating() {
     assert_eq!(
-        decode_values(&[0], MAX_ROWS + 1, &mut Vec::new()),
+        decode_float_column(&[0], MAX_ROWS + 1, &mut Vec::new()),
         Err(ChunkError::TooManyRows(MAX_ROWS + 1))
     );
     assert_eq!(
-        decode_timestamps(&[8], usize::MAX, &mut Vec::new()),
+        decode_timestamp_column(&[8], usize::MAX, &mut Vec::new()),
         Err(ChunkError::TooManyRows(usize::MAX))
     );
-    assert_eq!(decode_values(&[9], 1, &mut Vec::new()), Err(ChunkError::UnknownTag(9)));
-    assert_eq!(decode_values(&[0; 10], 1, &mut Vec::new()), Err(ChunkError::Trailing(1)));
+    assert_eq!(decode_float_column(&[9], 1, &mut Vec::new()), Err(ChunkError::UnknownTag(9)));
+    assert_eq!(decode_float_column(&[0; 10], 1, &mut Vec::new()), Err(ChunkError::Trailing(1)));
 }
 
-fn arbitrary_special_float() -> impl Strategy<Value = f64> {
+fn arbitrary_edge_case_float() -> impl Strategy<Value = f64> {
     prop_oneof![
         Just(f64::NAN),
         Just(model::stale_nan()),
@@ -121,7 +121,8 @@ fn arbitrary_special_float() -> impl Strategy<Value = f64> {
     ]
 }
 
-/// Generates columns of one kind of values, with a few runs of special values.
+/// Generates lists of floats that follow one pattern (such as integers or decimals), with a few
+/// runs of edge cases such as NaN.
 fn arbitrary_float_column() -> impl Strategy<Value = Vec<f64>> {
     let ordinary = prop_oneof![
         prop::collection::vec(any::<u64>().prop_map(f64::from_bits), 1..150),
@@ -156,7 +157,7 @@ fn arbitrary_float_column() -> impl Strategy<Value = Vec<f64>> {
 
     (
         ordinary,
-        prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, arbitrary_special_float()), 0..6),
+        prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, arbitrary_edge_case_float()), 0..6),
     )
         .prop_map(|(mut values, specials): (Vec<f64>, _)| {
             for (start, len, value) in specials {
@@ -170,12 +171,12 @@ fn arbitrary_float_column() -> impl Strategy<Value = Vec<f64>> {
 
 fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
     let spans = || prop::collection::vec((any::<i32>(), any::<u32>()), 0..3);
-    let count = || prop_oneof![(0u32..50).prop_map(f64::from), arbitrary_special_float()];
+    let count = || prop_oneof![(0u32..50).prop_map(f64::from), arbitrary_edge_case_float()];
     let buckets = move || prop::collection::vec(count(), 0..5);
     let rest =
-        (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), arbitrary_special_float());
-    let numbers = (count(), count(), arbitrary_special_float());
-    let custom = prop::option::of(prop::collection::vec(arbitrary_special_float(), 0..4));
+        (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), arbitrary_edge_case_float());
+    let numbers = (count(), count(), arbitrary_edge_case_float());
+    let custom = prop::option::of(prop::collection::vec(arbitrary_edge_case_float(), 0..4));
 
     (rest, numbers, spans(), buckets(), spans(), buckets(), custom).prop_map(
         |(
@@ -210,9 +211,9 @@ fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
 
 fn assert_histograms_round_trip(histograms: &[Histogram]) -> usize {
     let mut bytes = Vec::new();
-    Encoder::new().encode_histograms(histograms, &mut bytes);
+    Encoder::new().encode_histogram_column(histograms, &mut bytes);
     let mut out = Vec::new();
-    decode_histograms(&bytes, histograms.len(), &mut out).expect("a column decodes");
+    decode_histogram_column(&bytes, histograms.len(), &mut out).expect("a column decodes");
     assert_eq!(out.len(), histograms.len());
     for (a, b) in out.iter().zip(histograms) {
         assert!(a.is_bitwise_equal(b), "{a:?} is not {b:?}");
@@ -243,28 +244,28 @@ fn histograms_with_one_layout_encode_compactly() {
 
 proptest! {
     #[test]
-    fn floats_round_trip(values in arbitrary_float_column()) {
+    fn floats_round_trip_through_chunk_encoding(values in arbitrary_float_column()) {
         assert_floats_round_trip(&values);
     }
 
     #[test]
-    fn timestamps_round_trip(start in any::<i64>(), steps in prop::collection::vec(-20i64..20_000, 0..200), large_steps in any::<bool>()) {
+    fn timestamps_round_trip_through_chunk_encoding(start in any::<i64>(), steps in prop::collection::vec(-20i64..20_000, 0..200), large_steps in any::<bool>()) {
         let mut last = start;
         let timestamps: Vec<i64> = steps
             .iter()
             .map(|s| { last = last.wrapping_add(if large_steps { s.wrapping_mul(0x1234_5678_9abc_def1) } else { *s }); last })
             .collect();
         let mut bytes = Vec::new();
-        Encoder::new().encode_timestamps(&timestamps, &mut bytes);
+        Encoder::new().encode_timestamp_column(&timestamps, &mut bytes);
         let mut out = Vec::new();
-        decode_timestamps(&bytes, timestamps.len(), &mut out).unwrap();
+        decode_timestamp_column(&bytes, timestamps.len(), &mut out).unwrap();
         prop_assert_eq!(out, timestamps);
     }
 
     #[test]
     fn histograms_with_few_layouts_round_trip(
         kinds in prop::collection::vec(arbitrary_histogram(), 1..4),
-        picks in prop::collection::vec((any::<prop::sample::Index>(), arbitrary_special_float()), 1..40),
+        picks in prop::collection::vec((any::<prop::sample::Index>(), arbitrary_edge_case_float()), 1..40),
     ) {
         let rows: Vec<Histogram> = picks
             .iter()
@@ -279,7 +280,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200), tag in 0u8..10, count in 0usize..600) {
+    fn decoding_arbitrary_bytes_as_a_chunk_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200), tag in 0u8..10, count in 0usize..600) {
         if let Some(first) = bytes.first_mut() {
             *first = *first & 0xf0 | tag;
         }
@@ -287,41 +288,41 @@ proptest! {
         let mut values = Vec::new();
         let mut timestamps = Vec::new();
         let mut histograms = Vec::new();
-        if decode_values(&bytes, count, &mut values).is_ok() {
+        if decode_float_column(&bytes, count, &mut values).is_ok() {
             prop_assert_eq!(values.len(), count);
         }
-        if decode_timestamps(&bytes, count, &mut timestamps).is_ok() {
+        if decode_timestamp_column(&bytes, count, &mut timestamps).is_ok() {
             prop_assert_eq!(timestamps.len(), count);
         }
 
         if let Some(first) = bytes.first_mut() {
             *first = tag % 2;
         }
-        if decode_histograms(&bytes, count, &mut histograms).is_ok() {
+        if decode_histogram_column(&bytes, count, &mut histograms).is_ok() {
             prop_assert_eq!(histograms.len(), count);
         }
     }
 
     #[test]
-    fn corrupt_columns_never_panic(values in arbitrary_float_column(), position in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn decoding_corrupt_float_chunks_never_panics(values in arbitrary_float_column(), position in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = Vec::new();
-        Encoder::new().encode_values(&values, &mut bytes);
+        Encoder::new().encode_float_column(&values, &mut bytes);
         let position = position.index(bytes.len());
         bytes[position] ^= flip;
         let mut out = Vec::new();
-        if decode_values(&bytes, values.len(), &mut out).is_ok() {
+        if decode_float_column(&bytes, values.len(), &mut out).is_ok() {
             prop_assert_eq!(out.len(), values.len());
         }
     }
 
     #[test]
-    fn corrupt_histograms_never_panic(rows in prop::collection::vec(arbitrary_histogram(), 1..10), position in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn decoding_corrupt_histogram_chunks_never_panics(rows in prop::collection::vec(arbitrary_histogram(), 1..10), position in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = Vec::new();
-        Encoder::new().encode_histograms(&rows, &mut bytes);
+        Encoder::new().encode_histogram_column(&rows, &mut bytes);
         let position = position.index(bytes.len());
         bytes[position] ^= flip;
         let mut out = Vec::new();
-        if decode_histograms(&bytes, rows.len(), &mut out).is_ok() {
+        if decode_histogram_column(&bytes, rows.len(), &mut out).is_ok() {
             prop_assert_eq!(out.len(), rows.len());
         }
     }

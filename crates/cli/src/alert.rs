@@ -183,11 +183,11 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
             );
             append_filter_params(&mut path, matchers);
             let alerts = client.get_json(&path).await?;
-            print::write_alerts(out, &common, alerts)?;
+            print::write_alerts_as_table_or_json(out, &common, alerts)?;
         }
         AlertSubcommand::Add { generator_url, start, end, annotation, labels } => {
             let alert = json!({
-                "labels": parse_key_value_pairs(expand_alert_name(labels), "labels")?,
+                "labels": parse_key_value_pairs(convert_bare_alert_name_to_matcher(labels), "labels")?,
                 "annotations": parse_key_value_pairs(annotation, "annotations")?,
                 "startsAt": format_api_time(start.as_deref())?,
                 "endsAt": format_api_time(end.as_deref())?,
@@ -203,9 +203,9 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
             print::write_alertmanager_config(out, common.output, &status);
         }
         AlertSubcommand::Config(ConfigCommand::Routes(routes)) | AlertSubcommand::Routes(routes) => {
-            routes::run_routes_command(routes, &client, out).await?;
+            routes::run_alert_routes_command(routes, &client, out).await?;
         }
-        AlertSubcommand::CheckConfig { files } => routes::check_config_files(&files, out)?,
+        AlertSubcommand::CheckConfig { files } => routes::validate_alertmanager_config_files(&files, out)?,
         AlertSubcommand::Template(command) => template::run_template_command(command, now_ms(), out)?,
         AlertSubcommand::Log { failed, limit, words } => {
             let search = percent_encode(&words.join(" "));
@@ -220,7 +220,7 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
 /// Appends `matchers` to the URL `path` as `filter` parameters. The first matcher may be a bare
 /// alert name.
 fn append_filter_params(path: &mut String, matchers: Vec<String>) {
-    for matcher in expand_alert_name(matchers) {
+    for matcher in convert_bare_alert_name_to_matcher(matchers) {
         path.push_str("&filter=");
         path.push_str(&percent_encode(&matcher));
     }
@@ -228,12 +228,12 @@ fn append_filter_params(path: &mut String, matchers: Vec<String>) {
 
 /// Turns a bare alert name in the first argument into an `alertname` matcher. An argument with an
 /// operator counts as a matcher, even if it is invalid.
-fn expand_alert_name(mut args: Vec<String>) -> Vec<String> {
+fn convert_bare_alert_name_to_matcher(mut args: Vec<String>) -> Vec<String> {
     if let Some(first) = args.first_mut()
         && !first.contains(['=', '~'])
         && alert::parse_matcher(first).is_err()
     {
-        *first = format!("alertname={}", golang::quote(first));
+        *first = format!("alertname={}", golang::quote_go_string(first));
     }
     args
 }
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_amtool_arguments() {
+    fn alert_command_accepts_amtool_arguments() {
         let parse = |args: &[&str]| {
             AlertCommand::try_parse_from(std::iter::once("isobar alert").chain(args.iter().copied()))
         };
@@ -313,7 +313,7 @@ mod tests {
         }
 
         assert!(parse(&["add"]).is_err() && parse(&["silence", "nothing"]).is_err());
-        assert_eq!(expand_alert_name(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
+        assert_eq!(convert_bare_alert_name_to_matcher(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
         assert!(parse_key_value_pairs(vec!["a=~b".into()], "labels").is_err());
     }
 }

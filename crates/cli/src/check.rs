@@ -74,7 +74,7 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
     match args.next().as_deref() {
         Some("config") => {}
         Some("metrics") => return metrics::run_check_metrics(args.collect()),
-        Some("rules") => return crate::rules::check_rule_files(args.collect()),
+        Some("rules") => return crate::rules::run_check_rules_command(args.collect()),
         Some("slos") => return slos::run_check_slos(args.collect()),
         Some("web-config") => return check_web_config(args.collect()),
         Some(help) if crate::is_help_argument(help) => {
@@ -91,7 +91,7 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let (enabled_features, warnings) = features::parse_feature_names(&options.enable_feature);
+    let (enabled_features, warnings) = features::parse_feature_flags(&options.enable_feature);
     for warning in warnings {
         eprintln!("isobar: {warning}");
     }
@@ -179,7 +179,7 @@ fn check_config_file(
         let exists = |file: &&Path| file.try_exists().unwrap_or(true);
         if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(exists) {
             let extras = loaded.isobar.alerting.clone();
-            match config::alertmanager::load_config(Some(file), &[])
+            match config::alertmanager::load_alertmanager_config(Some(file), &[])
                 .and_then(|(config, _)| config.with_receiver_extensions(extras))
             {
                 Ok(config) => {
@@ -210,7 +210,7 @@ fn check_config_file(
             }
         }
 
-        let (problems, warnings) = config::check_targets(&loaded);
+        let (problems, warnings) = config::validate_scrape_targets_and_http_clients(&loaded);
         for warning in warnings {
             report.add_output_line(&format!("  WARNING: {warning}"));
         }
@@ -328,7 +328,7 @@ fn check_referenced_files(
 
     let mut rule_files = Vec::new();
     for (pattern, _) in loaded.rule_file_patterns() {
-        match golang::glob::glob(pattern) {
+        match golang::glob::expand_file_glob(pattern) {
             Ok(paths) if paths.is_empty() && !golang::glob::has_glob_metacharacter(pattern) => {
                 report_missing(
                     report,
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn referenced_files_must_exist_and_be_valid() {
+    fn check_config_requires_referenced_files_to_exist_and_be_valid() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["a:1"]}]"#).unwrap();
         std::fs::write(dir.path().join("rules.yml"), "groups: []\n").unwrap();
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn only_external_files_may_be_missing() {
+    fn check_config_allows_missing_files_only_outside_the_config_dir() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("prometheus.yml");
         let options = Options::parse_from(["check", "--allow-missing-external-files", "prometheus.yml"]);
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_include_file_line_and_column() {
+    fn check_config_errors_include_file_line_and_column() {
         let dir = tempfile::tempdir().unwrap();
         let report = check_config_text(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
         assert!(!report.is_valid);

@@ -190,7 +190,7 @@ fn parse_key_value_argument(text: &str) -> Result<(String, String), String> {
 
 /// Runs `isobar cluster` with the arguments that follow the command name.
 pub fn run_cluster_command(args: Vec<String>) -> ExitCode {
-    parse_and_run_command("isobar cluster", args, async |command: ClusterCommand| {
+    parse_and_run_cli_command("isobar cluster", args, async |command: ClusterCommand| {
         execute_subcommand(&command.what).await
     })
 }
@@ -198,7 +198,7 @@ pub fn run_cluster_command(args: Vec<String>) -> ExitCode {
 /// Parses the arguments of the command `name`, passes them to `execute`, and prints the output or
 /// error that it returns.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn parse_and_run_command<C: Parser>(
+fn parse_and_run_cli_command<C: Parser>(
     name: &str,
     args: Vec<String>,
     execute: impl AsyncFnOnce(C) -> Result<String, String>,
@@ -224,7 +224,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
     match subcommand {
         ClusterSubcommand::Status { at: server, watch: true, .. } => loop {
             let screen = match request_api_data(server, &Method::GET, "cluster/status", "").await {
-                Ok(status) => render::render_status(&status),
+                Ok(status) => render::render_cluster_status(&status),
                 Err(message) => format!("{message}\n"),
             };
             // Clears the screen and moves the cursor to the top left.
@@ -233,7 +233,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
         },
         ClusterSubcommand::Status { at: server, json, .. } => {
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
-            Ok(if *json { format!("{status:#}\n") } else { render::render_status(&status) })
+            Ok(if *json { format!("{status:#}\n") } else { render::render_cluster_status(&status) })
         }
         ClusterSubcommand::Targets { at: server, unhealthy, job, json } => {
             let query = format!("targets?own=true&state=active&scrapePool={}", percent_encode(job));
@@ -246,14 +246,14 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
         }
         ClusterSubcommand::Settings { at: server, changes } if changes.is_empty() => {
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
-            Ok(render::render_settings(&status))
+            Ok(render::render_cluster_settings(&status))
         }
         ClusterSubcommand::Settings { at: server, changes } => {
             let form: Vec<_> =
                 changes.iter().map(|(k, v)| format!("{}={}", percent_encode(k), percent_encode(v))).collect();
             request_api_data(server, &Method::POST, "cluster/settings", &form.join("&")).await?;
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
-            Ok(render::render_settings(&status))
+            Ok(render::render_cluster_settings(&status))
         }
         ClusterSubcommand::TransferLeader { at: server, shard, node } => {
             let form = format!("shard={shard}&node={}", percent_encode(node));
@@ -316,7 +316,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             let form = format!(
                 "lost={lost}&accept_data_loss={accept_data_loss}&allow_empty_shards={allow_empty_shards}"
             );
-            moves::print_progress("checking the surviving replicas; a recovery can take a minute\n");
+            moves::print_progress_to_stderr("checking the surviving replicas; a recovery can take a minute\n");
 
             let response = request_api_data(server, &Method::POST, "cluster/recover", &form).await?;
             let steps = render::json_array_field(&response, "steps").iter().filter_map(Value::as_str);
@@ -325,7 +325,7 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
         ClusterSubcommand::CreateSecret(options) => {
             secret::create_secret(options).await.map_err(|error| error.to_string())
         }
-        ClusterSubcommand::Remove { at: server, node } => moves::remove_node(server, node).await,
+        ClusterSubcommand::Remove { at: server, node } => moves::remove_node_from_cluster(server, node).await,
     }
 }
 
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn subcommand_arguments_are_parsed_and_validated() {
+    fn cluster_cli_arguments_are_parsed_and_validated() {
         assert!(matches!(
             parse_cluster_args(&["status", "--watch"]).unwrap().what,
             ClusterSubcommand::Status { watch: true, .. }

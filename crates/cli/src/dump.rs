@@ -64,7 +64,7 @@ struct Dump {
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Series selector; may be repeated. Defaults to all series.
-    #[arg(long = "match", value_name = "SELECTOR", value_parser = parse_match_flag)]
+    #[arg(long = "match", value_name = "SELECTOR", value_parser = parse_series_selector_flag)]
     selectors: Vec<Selector>,
     /// Start, inclusive (RFC 3339 or unix seconds); defaults to the oldest sample.
     #[arg(long, value_parser = parse_timestamp_flag, allow_hyphen_values = true)]
@@ -81,7 +81,7 @@ struct Selector {
     matchers: Vec<Matcher>,
 }
 
-fn parse_match_flag(text: &str) -> Result<Selector, String> {
+fn parse_series_selector_flag(text: &str) -> Result<Selector, String> {
     let matchers =
         promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
     if matchers.iter().all(Matcher::matches_empty) {
@@ -105,7 +105,7 @@ pub(crate) fn run_dump_command(args: Vec<String>) -> ExitCode {
         return ExitCode::from(2);
     }
 
-    match crate::block_on(dump_samples(command, start, end)) {
+    match crate::block_on(dump_samples_as_openmetrics(command, start, end)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isobar: {}", escape_for_terminal(&error));
@@ -115,15 +115,15 @@ pub(crate) fn run_dump_command(args: Vec<String>) -> ExitCode {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String> {
+async fn dump_samples_as_openmetrics(command: Dump, start: i64, end: i64) -> Result<(), String> {
     let Dump { server, headers, http_config, mut selectors, .. } = command;
     let client = Client::new(&Server { http_config, server, headers })?;
     if selectors.is_empty() {
         selectors.push(Selector::default());
     }
 
-    // List the metrics from the earliest time on, because the label endpoints ignore series that
-    // have only a staleness marker in a range.
+    // List the metric names since the earliest possible time rather than since `start`, because the
+    // label API omits a series whose only sample in the requested range is a staleness marker.
     let mut metrics: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, selector) in selectors.iter().enumerate() {
         for name in
@@ -133,7 +133,7 @@ async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String>
         }
     }
 
-    let data_start = find_data_start(&client, start, end).await?;
+    let data_start = find_approximate_oldest_sample_time(&client, start, end).await?;
     eprintln!("dumping {} metrics up to {}", metrics.len(), format_rfc3339(end));
     let mut writer = DumpWriter::new(BufWriter::with_capacity(1 << 20, std::io::stdout().lock()));
     let mut last_progress = Instant::now();
@@ -178,7 +178,8 @@ fn format_write_error(error: &std::io::Error) -> String {
     format!("failed to write the dump: {error}")
 }
 
-/// Writes the series of `batch`, except those that were written for one of the `earlier` selectors.
+/// Writes the series of `batch` as OpenMetrics. Skips those that match one of the `earlier`
+/// selectors, because they have been written already.
 fn write_series_batch_to_dump(
     writer: &mut DumpWriter<impl Write>,
     batch: &WriteBatch,
@@ -229,7 +230,7 @@ async fn fetch_metric_names(
 }
 
 /// Finds, by bisection, a time shortly before the oldest sample at or after `start`.
-async fn find_data_start(client: &Client, start: i64, end: i64) -> Result<i64, String> {
+async fn find_approximate_oldest_sample_time(client: &Client, start: i64, end: i64) -> Result<i64, String> {
     let mut empty_until = start.max(EARLIEST_TIMESTAMP_MS);
     let mut has_data_by = end;
     while has_data_by.saturating_sub(empty_until) > INITIAL_WINDOW_MS {
@@ -248,7 +249,7 @@ async fn find_data_start(client: &Client, start: i64, end: i64) -> Result<i64, S
 struct MetricReader<'a> {
     client: &'a Client,
     matchers: Vec<Matcher>,
-    /// The first timestamp that has not been read.
+    /// The timestamp in ms at which the next remote read request starts.
     from: i64,
     /// The approximate time of the metric's oldest sample. Hardly any data is expected before it,
     /// so earlier time does not count towards the length of a remote read window.
@@ -277,8 +278,9 @@ impl MetricReader<'_> {
                 Ok(response) => {
                     let bytes = response.batch.buffer.len() as i64;
                     if !has_shrunk && bytes * 2 * WINDOW_FACTOR < MAX_RESPONSE_BYTES as i64 {
-                        // The window is unlimited beyond the current time, so that an end time in
-                        // the far future does not cost one request per month.
+                        // Once reading has passed the current time, let the time window of a
+                        // request grow without limit, so that an end time in the far future does
+                        // not cost one request per month.
                         let max_window =
                             if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW_MS };
                         self.window_ms = self.window_ms.saturating_mul(WINDOW_FACTOR).min(max_window);
@@ -309,7 +311,7 @@ impl MetricReader<'_> {
     }
 
     async fn remote_read_range(&self, range: TimeRange) -> Result<DecodedRequest, ReadError> {
-        let request = remote_read::encode_request(range, &self.matchers)
+        let request = remote_read::encode_remote_read_request(range, &self.matchers)
             .map_err(|error| ReadError::Permanent(error.to_string()))?;
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
@@ -339,7 +341,7 @@ impl MetricReader<'_> {
         if body.len() >= MAX_RESPONSE_BYTES {
             return Err(ReadError::TooLarge(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes")));
         }
-        remote_read::decode_response(&body, MAX_RESPONSE_BYTES).map_err(|error| match error {
+        remote_read::decode_remote_read_response(&body, MAX_RESPONSE_BYTES).map_err(|error| match error {
             DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => {
                 ReadError::TooLarge(error.to_string())
             }

@@ -47,7 +47,7 @@ where
         let now = model::time::format_rfc3339(model::seam::Clock::now_ms(&model::seam::SystemClock::new()));
         let level = event.metadata().level();
         let target = event.metadata().target();
-        write!(out, "time={now} level={level} component={target} msg={}", quote_if_needed(&line.message))?;
+        write!(out, "time={now} level={level} component={target} msg={}", quote_logfmt_value_if_needed(&line.message))?;
         writeln!(out, "{}", line.fields)
     }
 }
@@ -64,7 +64,7 @@ impl Visit for LogLine {
             value.clone_into(&mut self.message);
         } else {
             // Writing to a String does not fail.
-            let _ = write!(self.fields, " {}={}", field.name(), quote_if_needed(value));
+            let _ = write!(self.fields, " {}={}", field.name(), quote_logfmt_value_if_needed(value));
         }
     }
 
@@ -74,7 +74,7 @@ impl Visit for LogLine {
 }
 
 /// Formats a logfmt value: bare if it is unambiguous, otherwise quoted and escaped.
-fn quote_if_needed(value: &str) -> String {
+fn quote_logfmt_value_if_needed(value: &str) -> String {
     let is_unambiguous =
         !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
     if is_unambiguous { value.to_owned() } else { format!("{value:?}") }
@@ -82,13 +82,13 @@ fn quote_if_needed(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::quote_if_needed;
+    use super::quote_logfmt_value_if_needed;
 
     #[test]
     fn ambiguous_logfmt_values_are_quoted() {
-        assert_eq!(quote_if_needed("plain/path:1"), "plain/path:1");
-        assert_eq!(quote_if_needed("two words"), "\"two words\"");
-        assert_eq!(quote_if_needed("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");
-        assert_eq!(quote_if_needed(""), "\"\"");
+        assert_eq!(quote_logfmt_value_if_needed("plain/path:1"), "plain/path:1");
+        assert_eq!(quote_logfmt_value_if_needed("two words"), "\"two words\"");
+        assert_eq!(quote_logfmt_value_if_needed("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");
+        assert_eq!(quote_logfmt_value_if_needed(""), "\"\"");
     }
 }

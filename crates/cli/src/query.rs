@@ -168,7 +168,7 @@ pub fn run_query_command(args: Vec<String>) -> ExitCode {
     let mut query = match command.action {
         Action::Query(query) => query,
         Action::Compare(compare) => {
-            return compare::run_compare_command(&compare, command.http_config.as_deref(), json);
+            return compare::run_query_compare_command(&compare, command.http_config.as_deref(), json);
         }
     };
 
@@ -178,7 +178,7 @@ pub fn run_query_command(args: Vec<String>) -> ExitCode {
     | QueryKind::Labels { server, .. }) = &mut query;
     server.http_config = command.http_config;
 
-    match crate::block_on(run_query(&query, json, SystemClock::new().now_ms())) {
+    match crate::block_on(send_cli_query_to_server(&query, json, SystemClock::new().now_ms())) {
         Ok(output) => {
             for warning in &output.warnings {
                 eprintln!("query warning: {}", escape_for_terminal(warning));
@@ -199,7 +199,7 @@ struct QueryOutput {
     warnings: Vec<String>,
 }
 
-async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOutput, String> {
+async fn send_cli_query_to_server(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOutput, String> {
     let mut form = Form::default();
     let (server, path, method) = match query {
         QueryKind::Instant { server, expr, time } => {
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_parsed_and_forms_are_percent_encoded() {
+    fn query_command_parses_time_flags_and_percent_encodes_parameters() {
         assert_eq!(parse_time_or_default(Some("1.5"), 0, "t"), Ok(1_500));
         assert_eq!(parse_time_or_default(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
         assert_eq!(parse_time_or_default(None, 7, "t"), Ok(7));

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use config::features;
-use engine::{EvalContext, Features, evaluate, histograms};
+use engine::{EvalContext, Features, evaluate_promql_query, histograms};
 use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, SystemClock};
 use model::{Histogram, StepGrid, TenantId};
@@ -69,7 +69,7 @@ struct TestRulesCommand {
 /// any warnings about the flags.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn parse_feature_flags(names: &[String]) -> (ParseOptions, Features) {
-    let (enabled, warnings) = features::parse_feature_names(names);
+    let (enabled, warnings) = features::parse_feature_flags(names);
     for warning in warnings {
         eprintln!("isobar: {warning}");
     }
@@ -78,7 +78,7 @@ fn parse_feature_flags(names: &[String]) -> (ParseOptions, Features) {
 
 /// Runs `isobar check rules` with the arguments that follow the command name.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn check_rule_files(args: Vec<String>) -> ExitCode {
+pub fn run_check_rules_command(args: Vec<String>) -> ExitCode {
     let command: CheckRulesCommand = match crate::parse_command_args("isobar check rules", args, 2) {
         Ok(command) => command,
         Err(code) => return code,
@@ -224,7 +224,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
         Ok(text) => text,
         Err(error) => return file_failure(vec![format!("{}: {error}", file.display())]),
     };
-    let tests = match unit::parse(&text) {
+    let tests = match unit::parse_rule_unit_test_file(&text) {
         Ok(tests) => tests,
         Err(errors) => return file_failure(errors),
     };
@@ -235,7 +235,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
         local.chain(tests.global_rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Global)))
     {
         let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
-        let found = match golang::glob::glob(&pattern.to_string_lossy()) {
+        let found = match golang::glob::expand_file_glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
             Err(error) => return file_failure(vec![format!("{}: {error}", pattern.display())]),
         };
@@ -246,7 +246,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
     }
 
     let read = |path: &PathBuf| ruler::read_rule_file_text(path);
-    unit::run_tests(&tests, &files, &read, test_options, engine, &engine.options)
+    unit::run_rule_unit_tests(&tests, &files, &read, test_options, engine, &engine.options)
 }
 
 /// Evaluates the PromQL of rule tests in this process.
@@ -273,7 +273,7 @@ impl Engine for LocalEngine {
                 QueryBudget::new(MAX_QUERY_MEMORY_BYTES),
             )
         };
-        let result = evaluate(&tree, StepGrid::for_instant_query(time), data, &context)
+        let result = evaluate_promql_query(&tree, StepGrid::for_instant_query(time), data, &context)
             .map_err(|error| error.to_string())?;
         to_instant_vector(result.value).map_err(|error| error.message)
     }

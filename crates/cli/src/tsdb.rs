@@ -39,7 +39,7 @@ corrupt records, and lists the discarded data. Changes nothing if there is no co
 pub fn run_tsdb_command(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.first() {
-        Some(&"analyze") => return analyze::run_analyze_command(args[1..].to_vec()),
+        Some(&"analyze") => return analyze::run_tsdb_analyze_command(args[1..].to_vec()),
         Some(&"import") => return import::run_import_command(args[1..].to_vec()),
         Some(&"backup") => return backup::run_backup(args[1..].to_vec()),
         Some(&"restore") => return backup::run_restore(args[1..].to_vec()),

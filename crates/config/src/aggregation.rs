@@ -17,13 +17,13 @@ use crate::section::Section;
 const SAME_NAME_REASON: &str =
     "the inputs are stored too, so a query of that name would count both inputs and outputs";
 
-pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
+pub(crate) fn read_stream_aggregation_configs(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
     let mut entries: Vec<Aggregation> = Vec::new();
     block.read_subsections(
         "stream_aggregation",
         "empty or null section in stream_aggregation",
         |mut item| {
-            let new = read_aggregation(&mut item);
+            let new = read_stream_aggregation_config(&mut item);
             let collides = |old: &Aggregation| {
                 let shares_selector =
                     old.selectors.iter().any(|(_, a)| new.selectors.iter().any(|(_, b)| a == b));
@@ -73,7 +73,7 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
     entries
 }
 
-fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
+fn read_stream_aggregation_config(item: &mut Section<'_>) -> Aggregation {
     let normalize_labels = |labels: Vec<String>| {
         Vec::from_iter(BTreeSet::from_iter(labels).into_iter().filter(|name| name != METRIC_NAME))
     };
@@ -95,7 +95,7 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
         quantiles,
         delay: item.read_duration_or("delay", 30_000),
         settle: item.read_duration_or("settle", 3 * 3_600_000),
-        is_settle_set: item.get("settle").is_some(),
+        is_settle_set: item.consume_non_null_yaml_value("settle").is_some(),
         staleness_interval: item.read_duration_or("staleness_interval", 86_400_000),
         max_initial_value: item.read_float("max_initial_value").unwrap_or(1000.0),
         keep_input_for: item.read_duration_or("keep_input_for", 0),
@@ -153,7 +153,7 @@ fn read_aggregation_relabel_rules(item: &mut Section<'_>, key: &str) -> Vec<mode
 }
 
 fn read_aggregation_match_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
-    let is_list = item.get("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
+    let is_list = item.consume_non_null_yaml_value("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
     let mut texts =
         if is_list { item.read_text_list("match") } else { Vec::from_iter(item.read_text("match")) };
     if texts.is_empty() {
@@ -222,7 +222,7 @@ fn read_aggregation_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, 
 
 #[cfg(test)]
 mod tests {
-    fn load_aggregations(entries: &str) -> Result<Vec<ruler::Aggregation>, String> {
+    fn load_stream_aggregations_from_yaml(entries: &str) -> Result<Vec<ruler::Aggregation>, String> {
         let loaded = crate::load_config_from_str(
             &format!("isobar: {{stream_aggregation: [{entries}]}}"),
             "f",
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn aggregations_get_default_names_and_invalid_entries_are_rejected() {
         let good = "{match: m, interval: 1m, without: [pod, instance], outputs: [total], keep_input_for: 1d}";
-        assert_eq!(load_aggregations(good).unwrap()[0].name, "m:1m_without_instance_pod");
+        assert_eq!(load_stream_aggregations_from_yaml(good).unwrap()[0].name, "m:1m_without_instance_pod");
         for (entries, expected) in [
             (format!("{good}, {good}"), "entry 1 has the same name"),
             (good.replace("total", "stddev"), "unsupported output \"stddev\""),
@@ -252,7 +252,7 @@ mod tests {
             (good.replace("match: m", "match: m, by: [a]"), "at most one of by and without"),
             (good.replace("match: m", "match: m, dedup_interval: 1s"), "field dedup_interval not found"),
         ] {
-            let error = load_aggregations(&entries).unwrap_err();
+            let error = load_stream_aggregations_from_yaml(&entries).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -261,7 +261,7 @@ mod tests {
     fn aggregation_selector_may_match_all_series() {
         let selector = |key: &str| {
             let entries =
-                load_aggregations(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"))
+                load_stream_aggregations_from_yaml(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"))
                     .unwrap();
             assert_eq!(entries[0].quantiles, [0.5, 0.9]);
             entries[0].to_rule_group(&model::TenantId::anonymous()).unwrap();

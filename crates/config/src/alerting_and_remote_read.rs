@@ -33,7 +33,7 @@ fn read_alerting_section(top: &mut Section<'_>, scheme: NameScheme) -> AlertingS
         read_relabel_rules(&mut alerting, "alert_relabel_configs", "alert relabeling rule", scheme);
 
     alerting.read_subsections("alertmanagers", "empty or null section in alertmanagers", |mut item| {
-        let mut http = http::read_client_config(&mut item, true);
+        let mut http = http::read_http_client_config(&mut item, true);
         cloud_auth::read_alertmanager_auth(&mut item, &mut http);
         let url_scheme = item.read_text_or("scheme", "http");
         let path_prefix = item.read_text("path_prefix").unwrap_or_default();
@@ -86,7 +86,7 @@ fn validate_remote_read(top: &mut Section<'_>) {
         read_secret_headers(&mut item);
         item.read_bool_or_false("read_recent");
         read_unique_remote_config_name(&mut item, &mut names, "remote read");
-        http::read_client_config(&mut item, true);
+        http::read_http_client_config(&mut item, true);
         item.read_text_map("required_matchers");
         item.read_bool_or("filter_external_labels", true);
         item.into_effective_config()

@@ -12,13 +12,13 @@ use crate::ConfigSources;
 
 /// Loads an Alertmanager configuration file, the additional fragments in `parts`, and the templates
 /// that it lists. Other files that it refers to need not exist.
-pub fn load_config(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
-    load_config_from_sources(&ConfigSources::default(), file, parts)
+pub fn load_alertmanager_config(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
+    load_alertmanager_config_with_cached_files(&ConfigSources::default(), file, parts)
 }
 
-/// Loads the Alertmanager configuration like [`load_config`], but takes files that are cached in
+/// Loads the Alertmanager configuration like [`load_alertmanager_config`], but takes files that are cached in
 /// `sources` from there instead of from disk.
-pub fn load_config_from_sources(
+pub fn load_alertmanager_config_with_cached_files(
     sources: &ConfigSources,
     file: Option<&Path>,
     parts: &[String],
@@ -87,7 +87,7 @@ pub fn parse_http_config(http: &alert::HttpConfigYaml) -> Result<http_client::Ht
     let client = crate::load_http_client(http.http_config_yaml(), Path::new(""), &env)
         .map_err(|error| error.to_string())?;
     let Some(sigv4) = http.sigv4_yaml() else { return Ok(client) };
-    crate::load_standalone_section(sigv4, "sigv4", Path::new(""), &env, |section| {
+    crate::load_standalone_yaml_mapping(sigv4, "sigv4", Path::new(""), &env, |section| {
         crate::cloud_auth::read_sns_auth(section, client)
     })
     .map_err(|error| error.to_string())

@@ -31,7 +31,7 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
     // storage nodes only. `check config` reports it.
     let file = schedule.objstore_config_file.as_deref();
     if file.is_none_or(Path::is_file)
-        && let Err(error) = load_destination(schedule.destination.as_deref(), file)
+        && let Err(error) = load_backup_destination(schedule.destination.as_deref(), file)
     {
         section.report_validation_error(
             if file.is_some() { "objstore_config_file" } else { "destination" },
@@ -45,17 +45,17 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
 
 /// Builds a destination from a URL, a configuration file, or both. Also returns the keys of the
 /// file that have no effect. An `s3://` URL overrides the file's bucket and prefix.
-pub fn load_destination(
+pub fn load_backup_destination(
     url: Option<&str>,
     file: Option<&Path>,
 ) -> Result<(Destination, Vec<String>), String> {
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    load_destination_with_environment(url, file, &env)
+    load_backup_destination_with_env(url, file, &env)
 }
 
-/// Like [`load_destination`], but looks up environment variables with `env`.
-fn load_destination_with_environment(
+/// Like [`load_backup_destination`], but looks up environment variables with `env`.
+fn load_backup_destination_with_env(
     url: Option<&str>,
     file: Option<&Path>,
     env: EnvLookup<'_>,
@@ -77,26 +77,26 @@ mod tests {
 
     use super::*;
 
-    fn parse_destination(url: Option<&str>, yaml: &str) -> Result<(String, Vec<String>), String> {
+    fn parse_backup_destination(url: Option<&str>, yaml: &str) -> Result<(String, Vec<String>), String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, yaml).unwrap();
-        let result = load_destination(url, (!yaml.is_empty()).then(|| file.path()));
+        let result = load_backup_destination(url, (!yaml.is_empty()).then(|| file.path()));
         result.map(|(destination, ignored)| (destination.to_string(), ignored))
     }
 
     #[test]
-    fn destinations_are_parsed_from_urls_and_thanos_files() {
+    fn backup_destinations_are_parsed_from_urls_and_thanos_objstore_configs() {
         let s3 = "{type: s3, prefix: p, config: {bucket: b, endpoint: 'h:1', part_size: 5, sse_config: {type: ''}}}";
-        assert_eq!(parse_destination(None, s3), Ok(("s3://b/p".into(), vec!["config.part_size".into()])));
-        assert_eq!(parse_destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");
+        assert_eq!(parse_backup_destination(None, s3), Ok(("s3://b/p".into(), vec!["config.part_size".into()])));
+        assert_eq!(parse_backup_destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");
         let with_hedging = "{type: S3, hedging_config: {enabled: true}, config: {bucket: b, endpoint: 'h/', bucket_lookup_type: Path}}";
         assert_eq!(
-            parse_destination(None, with_hedging),
+            parse_backup_destination(None, with_hedging),
             Ok(("s3://b/".into(), vec!["hedging_config".into()]))
         );
-        assert_eq!(parse_destination(Some("file:///a b"), "").unwrap().0, "/a b");
+        assert_eq!(parse_backup_destination(Some("file:///a b"), "").unwrap().0, "/a b");
         assert_eq!(
-            parse_destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}").unwrap().0,
+            parse_backup_destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}").unwrap().0,
             "/d/p"
         );
     }
@@ -107,14 +107,14 @@ mod tests {
         std::fs::write(&file, format!("{{type: S3, config: {{bucket: b, {settings}}}}}")).unwrap();
 
         let env = |name: &str| (name == "KEY").then(|| "expanded".to_owned());
-        match load_destination_with_environment(None, Some(file.path()), &env).unwrap().0 {
+        match load_backup_destination_with_env(None, Some(file.path()), &env).unwrap().0 {
             Destination::S3(config) => *config,
             other => panic!("{other}"),
         }
     }
 
     #[test]
-    fn thanos_files_configure_the_s3_client() {
+    fn thanos_objstore_config_sets_the_s3_client_options() {
         let config = load_s3_config(
             "endpoint: 'h:1', insecure: true, access_key: $(KEY), secret_key: s, session_token: t, max_retries: 2, \
              put_user_metadata: {X-Amz-Acl: private, Team: db}",
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn thanos_files_configure_encryption() {
+    fn thanos_objstore_config_sets_s3_server_side_encryption() {
         let kms =
             load_s3_config("sse_config: {type: SSE-KMS, kms_key_id: k, kms_encryption_context: {a: b}}");
         assert!(matches!(kms.encryption, Some(Encryption::Kms)));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_describe_the_problem_without_leaking_secrets() {
+    fn backup_destination_errors_describe_the_problem_without_leaking_secrets() {
         for (url, yaml, expected) in [
             (Some("file://relative"), "", "expected file:///"),
             (Some("s3://key:hunter2@b"), "", "bucket"),
@@ -163,7 +163,7 @@ mod tests {
             (None, "{type: S3, config: {bucket: b, sse_config: {type: SSE-C}}}", "SSE-C"),
             (None, "{type: S3, config: {buckit: b}}", "buckit"),
         ] {
-            let error = parse_destination(url, yaml).unwrap_err();
+            let error = parse_backup_destination(url, yaml).unwrap_err();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }
     }

@@ -58,7 +58,7 @@ fn set_http_client_cloud_auth(
     if http.auth != Auth::None {
         item.report_validation_error(key, conflict_message);
     }
-    http.auth = provider.into_auth(item.reader.env);
+    http.auth = provider.into_cloud_auth_with_env_proxy(item.reader.env);
 }
 
 fn read_sigv4(item: &mut Section<'_>) -> Option<Provider> {

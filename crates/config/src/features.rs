@@ -8,7 +8,7 @@ use api::OtlpDeltaMode;
 pub struct EnabledFeatures {
     /// The syntax that the parser accepts beyond stable PromQL.
     pub parser: promql::ParseOptions,
-    /// The features that change query results.
+    /// The enabled PromQL engine features, which change query results.
     pub engine: engine::Features,
     /// Whether the configuration is reloaded when it changes.
     pub auto_reload: bool,
@@ -68,7 +68,7 @@ const WITHOUT_EFFECT: &[&str] = &[
 
 /// Returns the features that `names` enable, and a warning for each name that is unknown or has no
 /// effect.
-pub fn parse_feature_names(names: &[String]) -> (EnabledFeatures, Vec<String>) {
+pub fn parse_feature_flags(names: &[String]) -> (EnabledFeatures, Vec<String>) {
     let mut enabled = EnabledFeatures::default();
     let mut warnings = Vec::new();
     for name in names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
@@ -105,7 +105,7 @@ mod tests {
     fn feature_flags_select_the_otlp_delta_mode() {
         let modes = |names: &str| {
             let (enabled, warnings) =
-                parse_feature_names(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
+                parse_feature_flags(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
             assert!(warnings.is_empty(), "{warnings:?}");
             [false, true].map(|is_agent| enabled.otlp_delta_mode(is_agent).ok())
         };
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn known_feature_names_are_enabled_and_others_cause_warnings() {
         let names = |list: &[&str]| list.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
-        let (enabled, warnings) = parse_feature_names(&names(&[
+        let (enabled, warnings) = parse_feature_flags(&names(&[
             "promql-experimental-functions",
             "promql-duration-expr",
             "exemplar-storage",

@@ -78,9 +78,9 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
         }
 
         let label =
-            read_label_of_replicated_region(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
+            resolve_copies_of_key_to_region_label(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
-        let http = http::read_client_config(&mut region, true);
+        let http = http::read_http_client_config(&mut region, true);
         let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();
         regions.push(RegionConfig {
             name,
@@ -186,10 +186,10 @@ pub fn validate_query_frontend_config(loaded: &crate::LoadedConfig) -> Result<()
     }
 }
 
-/// Returns the label of the region that `copies_of` names. The key is inactive unless it names
-/// exactly one of `earlier_regions`: with several, the origin of a duplicated series would be
-/// ambiguous.
-fn read_label_of_replicated_region(
+/// Returns the label of the region whose data this region duplicates, as named by its `copies_of`
+/// key. The key has no effect unless it names exactly one of `earlier_regions`: with several, the
+/// origin of a duplicated series would be ambiguous.
+fn resolve_copies_of_key_to_region_label(
     region: &mut Section<'_>,
     kind: StoreKind,
     earlier_regions: &[RegionConfig],

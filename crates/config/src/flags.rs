@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use clap::Parser;
 
 pub use cluster::{ClusterFlags, ReplicationFactorFlag};
-pub(crate) use from_file::check_flag_value;
+pub(crate) use from_file::validate_command_line_flag_value;
 pub use from_file::{check_config_file_flags, merge_flags_from_config_file};
 pub use prometheus_compat::normalize_prometheus_args;
 pub use sizes::{NodeSizes, SizeFlags};
@@ -200,7 +200,7 @@ fn parse_duration_flag(text: &str) -> Result<Millis, String> {
 
 /// Parses a size as Prometheus does (`512MiB`, `5GB`), or a plain number of bytes (`1024`).
 fn parse_byte_size(text: &str) -> Result<Bytes, String> {
-    text.parse().or_else(|_| model::size::parse(text)).map(Bytes)
+    text.parse().or_else(|_| model::size::parse_byte_size(text)).map(Bytes)
 }
 
 /// Parses the size limit of a write request, which is capped because offsets into a request have 32
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_sizes_and_lists_are_parsed() {
+    fn address_size_and_list_flags_are_parsed() {
         let flags = parse_serve_flags(&[
             "--web.listen-address=:9091",
             "--web.listen-address=localhost:9092",

@@ -36,7 +36,7 @@ pub(crate) const RESERVED_HEADERS: [&str; 18] = [
 
 /// Reads the HTTP client settings from `section`: authentication, TLS, redirects, HTTP/2, proxy and
 /// headers.
-pub(crate) fn read_client_config(section: &mut Section<'_>, http2_by_default: bool) -> HttpConfig {
+pub(crate) fn read_http_client_config(section: &mut Section<'_>, http2_by_default: bool) -> HttpConfig {
     let auth = read_http_auth(section);
     let tls = read_tls_config(section);
     let follow_redirects = section.read_bool_or("follow_redirects", true);
@@ -62,7 +62,7 @@ fn read_http_auth(section: &mut Section<'_>) -> Auth {
             format!("{configured} are configured together: at most one of {allowed} is allowed"),
         );
         for key in AUTH_KEYS {
-            section.get(key);
+            section.consume_non_null_yaml_value(key);
         }
         return Auth::None;
     }
@@ -70,15 +70,15 @@ fn read_http_auth(section: &mut Section<'_>) -> Auth {
     let oauth2 = read_oauth2(section);
     let token = section.read_raw_text("bearer_token").filter(|token| !token.is_empty()).map(Secret::new);
     let file = section.read_raw_text("bearer_token_file").filter(|file| !file.is_empty());
-    // Read every authentication key before returning, so that an empty one is not reported as
-    // unknown.
+    // Read every authentication key of the configuration before returning, because a key that is
+    // present but never read, such as an empty one, is reported as an unknown field.
     let basic = section.subsection("basic_auth");
     let authorization = section.subsection("authorization");
     if let Some(basic) = basic {
         return read_basic_auth(section, basic);
     }
     if let Some(authorization) = authorization {
-        return read_authorization(section, authorization);
+        return read_http_authorization_config(section, authorization);
     }
     if let Some(oauth2) = oauth2 {
         return Auth::OAuth2(Box::new(oauth2));
@@ -109,13 +109,13 @@ fn read_basic_auth(section: &mut Section<'_>, mut basic: Section<'_>) -> Auth {
     let name = basic.read_text("username").map(|name| Source::Inline(Secret::new(name)));
     let username = name.or(basic.read_file_path("username_file", "basic auth username").map(Source::File));
     let password = read_secret_or_file(&mut basic, "password", "password_file", "basic auth password");
-    reject_secret_refs(&mut basic, &["username_ref", "password_ref"]);
+    reject_secret_manager_references(&mut basic, &["username_ref", "password_ref"]);
     section.record_effective_value("basic_auth", basic.into_effective_config());
     let empty = || Source::Inline(Secret::default());
     Auth::Basic { username: username.unwrap_or_else(empty), password: password.unwrap_or_else(empty) }
 }
 
-fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>) -> Auth {
+fn read_http_authorization_config(section: &mut Section<'_>, mut authorization: Section<'_>) -> Auth {
     check_mutually_exclusive_keys(&authorization, &["credentials", "credentials_file", "credentials_ref"]);
     let kind = authorization
         .read_raw_text("type")
@@ -136,7 +136,7 @@ fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>)
         "credentials_file",
         "authorization credentials",
     );
-    reject_secret_refs(&mut authorization, &["credentials_ref"]);
+    reject_secret_manager_references(&mut authorization, &["credentials_ref"]);
     section.record_effective_value("authorization", authorization.into_effective_config());
     Auth::Header { kind, credentials: credentials.unwrap_or_else(|| Source::Inline(Secret::default())) }
 }
@@ -168,7 +168,7 @@ fn read_oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     let scopes = oauth2.read_text_list("scopes");
     let token_url = oauth2.read_url("token_url").unwrap_or_default();
     let endpoint_params = read_endpoint_params(&mut oauth2);
-    reject_secret_refs(&mut oauth2, &["client_secret_ref", "client_certificate_key_ref"]);
+    reject_secret_manager_references(&mut oauth2, &["client_secret_ref", "client_certificate_key_ref"]);
     let tls = read_tls_config(&mut oauth2);
     let proxy = read_proxy_config(&mut oauth2);
     section.record_effective_value("oauth2", oauth2.into_effective_config());
@@ -206,7 +206,7 @@ fn read_jwt_grant(oauth2: &mut Section<'_>) -> Option<JwtGrant> {
         );
     }
 
-    let claims = oauth2.get("claims").map(|claims| golang::to_json(&claims.to_value()));
+    let claims = oauth2.consume_non_null_yaml_value("claims").map(|claims| golang::encode_go_value_as_json(&claims.to_value()));
     let claims = claims.map(|json| json.ok().filter(|json| json.starts_with('{')));
     if claims == Some(None) {
         oauth2.report_validation_error("claims", "claims must be a mapping of JSON values");
@@ -260,7 +260,7 @@ pub(crate) fn read_tls_config(section: &mut Section<'_>) -> TlsConfig {
     let insecure_skip_verify = tls.read_bool_or("insecure_skip_verify", false);
     let min_version = read_tls_version(&mut tls, "min_version");
     let max_version = read_tls_version(&mut tls, "max_version");
-    reject_secret_refs(&mut tls, &["ca_ref", "cert_ref", "key_ref"]);
+    reject_secret_manager_references(&mut tls, &["ca_ref", "cert_ref", "key_ref"]);
     section.record_effective_value("tls_config", tls.into_effective_config());
     TlsConfig { ca, cert, key, server_name, insecure_skip_verify, min_version, max_version }
 }
@@ -395,7 +395,7 @@ fn check_mutually_exclusive_keys(section: &Section<'_>, keys: &[&str]) {
     }
 }
 
-fn reject_secret_refs(section: &mut Section<'_>, keys: &[&str]) {
+fn reject_secret_manager_references(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
         if section.read_raw_text(key).is_some_and(|name| !name.is_empty()) {
             section.report_validation_error(key, format!("{key}: secret managers are not supported"));

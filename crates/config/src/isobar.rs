@@ -73,8 +73,8 @@ pub struct RetentionRule {
     pub matchers: Vec<Matcher>,
     /// How long the samples of matching series are kept, in milliseconds.
     pub time_ms: i64,
-    /// The keys of the stream aggregation watermarks (the times up to which input is aggregated)
-    /// that must advance past a sample before the sample may expire; see
+    /// The keys under which stream aggregations store the time up to which they have aggregated
+    /// their input. A sample may expire only after all of these times have passed it; see
     /// [`ruler::Aggregation::input_expiry_watermark_key`].
     pub waits_for: Vec<String>,
 }
@@ -125,17 +125,17 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
         item.into_effective_config()
     });
 
-    isobar.aggregations = crate::aggregation::read_aggregations(&mut block, &isobar.retention);
+    isobar.aggregations = crate::aggregation::read_stream_aggregation_configs(&mut block, &isobar.retention);
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
     isobar.ha = read_ha_section(&mut block);
     read_query_section(&mut block, &mut isobar);
 
-    let slo_files = crate::read_file_patterns(&mut block, "slo_files", "SLO").into_iter();
+    let slo_files = crate::read_file_globs_from_config(&mut block, "slo_files", "SLO").into_iter();
     isobar.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
     isobar.slo_period = crate::slo_files::read_default_slo_period(&mut block);
     crate::federation::read_federation_config(&mut block, &mut isobar);
     isobar.ui = crate::ui::read_ui_config(&mut block);
-    isobar.operator = crate::operator::read_operator_config(&mut block);
+    isobar.operator = crate::operator::read_prometheus_operator_config(&mut block);
     isobar.alertmanager_file = block.read_file_path("alertmanager_file", "alertmanager configuration");
     isobar.alerting = crate::alerting::read_receiver_fallback_and_delivery_config(&mut block);
 
@@ -203,14 +203,14 @@ fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
 
 fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let Some(mut cluster) = block.subsection("cluster") else { return };
-    let join = match cluster.get("join").map(|node| &node.kind) {
+    let join = match cluster.consume_non_null_yaml_value("join").map(|node| &node.kind) {
         Some(golang::yaml::Kind::List(_)) => Some(cluster.read_text_list("join").join(",")),
         _ => cluster.read_text("join"),
     };
     let plain = CLUSTER_KEYS.map(|(key, flag)| (key, flag, cluster.read_text(key)));
     for (key, flag, value) in plain.into_iter().chain([("join", "cluster.join", join)]) {
         let Some(value) = value.filter(|value| !value.is_empty()) else { continue };
-        match crate::flags::check_flag_value(flag, &value) {
+        match crate::flags::validate_command_line_flag_value(flag, &value) {
             Ok(()) => drop(isobar.flags.insert(flag, value)),
             Err(error) => cluster.report_validation_error(key, error),
         }

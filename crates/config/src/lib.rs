@@ -57,7 +57,7 @@ pub use section::Problem;
 pub use slo_files::slo_file_warnings;
 pub use sources::ConfigSources;
 pub use ui::{DashboardConfigMaps, UiConfig};
-pub use watch::{config_fingerprint, reload_on_change};
+pub use watch::{config_fingerprint, reload_config_on_change};
 pub use web::{load_web_config, web_config_files};
 
 use effective::EffectiveValue;
@@ -201,12 +201,12 @@ pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Loads the configuration file `path` and the files listed in its `scrape_config_files`.
 pub fn load_config_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
-    load_from_sources(ConfigSources::default(), path, env)
+    load_config_using_cached_files(ConfigSources::default(), path, env)
 }
 
 /// Loads the configuration like [`load_config_file`], but takes files that are cached in `sources`
 /// from there instead of from disk.
-pub fn load_from_sources(
+pub fn load_config_using_cached_files(
     sources: ConfigSources,
     path: &Path,
     env: Env<'_>,
@@ -243,12 +243,12 @@ pub fn load_config_from_str(
 /// Loads a standalone HTTP client configuration (`http_config` of alertmanager.yml). Relative paths
 /// are resolved against `dir`.
 pub fn load_http_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
-    load_standalone_section(text, "http_config", dir, env, |section| http::read_client_config(section, true))
+    load_standalone_yaml_mapping(text, "http_config", dir, env, |section| http::read_http_client_config(section, true))
 }
 
 /// Parses a standalone YAML mapping that is not part of `prometheus.yml`, and reads it with `read`.
 /// `name` identifies the mapping in messages.
-fn load_standalone_section<T>(
+fn load_standalone_yaml_mapping<T>(
     text: &str,
     name: &str,
     dir: &Path,
@@ -302,7 +302,7 @@ pub fn read_text_file(path: &Path) -> Result<String, String> {
         return Err(format!("has {size} bytes, more than {MAX_FILE_BYTES}"));
     }
     let bytes = std::fs::read(path).map_err(|e| e.to_string())?;
-    model::text::decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
+    model::text::decode_utf8_or_utf16_text(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
 }
 
 fn parse_main_config_file(
@@ -318,8 +318,8 @@ fn parse_main_config_file(
 
     let global = scrape_job::read_global_section(&mut top, env);
     engine::read_runtime_section(&mut top);
-    let rule_files = read_file_patterns(&mut top, "rule_files", "rule");
-    let scrape_config_patterns = read_file_patterns(&mut top, "scrape_config_files", "scrape config");
+    let rule_files = read_file_globs_from_config(&mut top, "rule_files", "rule");
+    let scrape_config_patterns = read_file_globs_from_config(&mut top, "scrape_config_files", "scrape config");
     let mut jobs = Vec::new();
     let mut job_yaml = BTreeMap::new();
     read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
@@ -347,7 +347,7 @@ fn parse_main_config_file(
     let mut seen = std::collections::BTreeSet::new();
     inactive_keys.retain(|entry| seen.insert(entry.clone()));
     let scrape = scrape::Config { jobs };
-    let second_document = golang::yaml::first_document_text(text).1;
+    let second_document = golang::yaml::first_yaml_document_text(text).1;
     let second_document = second_document
         .map(|line| format!("line {line}: another document begins; only the first one is read"));
     let warnings: Vec<String> =
@@ -402,7 +402,7 @@ fn read_scrape_configs(
     });
 }
 
-fn read_file_patterns(top: &mut Section<'_>, key: &str, file_kind: &str) -> Vec<String> {
+fn read_file_globs_from_config(top: &mut Section<'_>, key: &str, file_kind: &str) -> Vec<String> {
     let names = top.read_raw_text_list(key);
     if let Some(invalid) =
         names.iter().find(|name| name.find('*').is_some_and(|star| name[star..].contains('/')))
@@ -483,12 +483,12 @@ pub fn check_agent_config(loaded: &LoadedConfig) -> Result<(), String> {
 
 /// Validates the static and file-discovered targets, and the certificates and proxies that jobs
 /// use. Returns the problems, and warnings about missing discovery files.
-pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
+pub fn validate_scrape_targets_and_http_clients(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     for job in &loaded.scrape.jobs {
         problems.extend(scrape_job::validate_static_scrape_targets(job).err());
-        problems.extend(find_job_client_errors(job));
+        problems.extend(find_scrape_job_http_client_errors(job));
         for source in &job.discovery {
             let Discovery::File { patterns, .. } = source else { continue };
             for pattern in patterns {
@@ -500,14 +500,14 @@ pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
     for endpoint in &loaded.remote_write {
         let url = &endpoint.settings.url;
         problems
-            .extend(find_client_error(&endpoint.http).map(|error| format!("remote_write to {url}: {error}")));
+            .extend(find_http_client_config_error(&endpoint.http).map(|error| format!("remote_write to {url}: {error}")));
     }
     (problems, warnings)
 }
 
 /// Returns the error that makes an HTTP client unusable, if any. Missing files are ignored, because
 /// they are reported together with all other missing files.
-fn find_client_error(http: &HttpConfig) -> Option<ClientError> {
+fn find_http_client_config_error(http: &HttpConfig) -> Option<ClientError> {
     let error = RequestClient::new(http, "", Arc::new(SystemClock::new())).check_config().err()?;
     let is_missing =
         matches!(&error, ClientError::File { source, .. } if source.kind() == io::ErrorKind::NotFound);
@@ -516,11 +516,11 @@ fn find_client_error(http: &HttpConfig) -> Option<ClientError> {
 
 /// Returns the HTTP client errors that would fail a job's scrapes or discovery regardless of its
 /// targets.
-fn find_job_client_errors(job: &JobConfig) -> impl Iterator<Item = String> {
+fn find_scrape_job_http_client_errors(job: &JobConfig) -> impl Iterator<Item = String> {
     let discovery_clients = job.discovery.iter().filter_map(Discovery::http_config);
     std::iter::once(&job.http)
         .chain(discovery_clients)
-        .filter_map(|http| Some(format!("scrape job {:?}: {}", job.job_name, find_client_error(http)?)))
+        .filter_map(|http| Some(format!("scrape job {:?}: {}", job.job_name, find_http_client_config_error(http)?)))
 }
 
 fn check_file_sd_targets(
@@ -529,7 +529,7 @@ fn check_file_sd_targets(
     problems: &mut Vec<String>,
     warnings: &mut Vec<String>,
 ) {
-    match golang::glob::glob(pattern) {
+    match golang::glob::expand_file_glob(pattern) {
         Err(error) => problems.push(format!("checking SD file {pattern:?}: {error}")),
         Ok(paths) if paths.is_empty() => {
             let job = &job.job_name;

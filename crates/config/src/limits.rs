@@ -47,7 +47,7 @@ pub(crate) fn read_default_and_per_tenant_limits(tenancy: &mut Section<'_>) -> L
 /// Reads a numeric limit. Unlike elsewhere in the file, 0 does not select the default: it disables
 /// the limit.
 fn read_number_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
-    section.get(key)?;
+    section.consume_non_null_yaml_value(key)?;
     section
         .read_raw_number(key)
         .inspect(|value| section.record_effective_value(key, EffectiveValue::Number(*value)))
@@ -55,7 +55,7 @@ fn read_number_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
 
 /// Reads a duration limit in ms. As with [`read_number_limit`], 0 does not select the default.
 fn read_duration_limit(section: &mut Section<'_>, key: &str) -> Option<i64> {
-    section.get(key)?;
+    section.consume_non_null_yaml_value(key)?;
     let ms = section.read_raw_duration(key).unwrap_or(0);
     section.record_effective_value(key, EffectiveValue::Text(format_duration(ms)));
     Some(ms)
@@ -63,7 +63,7 @@ fn read_duration_limit(section: &mut Section<'_>, key: &str) -> Option<i64> {
 
 /// Reads a size limit in bytes. As with [`read_number_limit`], 0 does not select the default.
 fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
-    section.get(key)?;
+    section.consume_non_null_yaml_value(key)?;
     let bytes = section.read_size_or(key, 0);
     if bytes == 0 {
         section.record_effective_value(key, EffectiveValue::Number(0));
@@ -110,15 +110,15 @@ fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLim
         read_duration_limit(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
     limits.max_query_memory =
         read_size_limit(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
-    if section.get("limits_per_label_set").is_some() {
+    if section.consume_non_null_yaml_value("limits_per_label_set").is_some() {
         limits.limits_per_label_set = read_label_set_limits(&mut section);
     }
 
     let networks_key = "allowed_receiver_networks";
-    if section.get(networks_key).is_some() {
+    if section.consume_non_null_yaml_value(networks_key).is_some() {
         limits.allowed_receiver_networks.clear();
         for text in section.read_text_list(networks_key) {
-            match http_client::parse_network(&text) {
+            match http_client::parse_cidr_network(&text) {
                 Some(network) => limits.allowed_receiver_networks.push(network),
                 None => section.report_validation_error(
                     networks_key,
@@ -142,7 +142,7 @@ fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
         ("ha_replica_label", &mut limits.ha_replica_label),
     ];
     for (key, label) in labels {
-        if section.get(key).is_some() {
+        if section.consume_non_null_yaml_value(key).is_some() {
             (*label, is_changed) = (section.read_text(key), true);
         }
     }
@@ -166,7 +166,7 @@ fn reject_mimir_limit_keys(section: &mut Section<'_>) {
         // Check for the Mimir key without reading it: reading an absent key would make it a "did
         // you mean" suggestion for mistyped keys.
         if !section.keys_matching(|name| name == key).is_empty() {
-            section.get(key);
+            section.consume_non_null_yaml_value(key);
             section.report_validation_error(
                 key,
                 format!("field {key} is a limit of Mimir; in Isobar, use {replacement}"),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_limits_are_reported() {
+    fn invalid_tenant_limit_settings_are_reported() {
         for (limits, expected) in [
             ("max_series: 1, max_global_series_per_user: 2", "at most one of max_series and"),
             ("limits_per_label_set: [{label_set: {a: b}}]", "requires limits.max_series"),

@@ -22,9 +22,9 @@ pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), Stri
 }
 
 /// Reads `isobar.prometheus_operator`. Without this section, no Operator objects are read.
-pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorConfig> {
+pub(crate) fn read_prometheus_operator_config(block: &mut Section<'_>) -> Option<OperatorConfig> {
     let mut section = block.subsection("prometheus_operator")?;
-    let client = http::read_client_config(&mut section, true);
+    let client = http::read_http_client_config(&mut section, true);
     let access = read_kubernetes_api_access(&mut section, client, false);
 
     let namespaces = section.read_text_list("namespaces");
@@ -66,7 +66,7 @@ impl LoadedConfig {
             ConvertedObject::Slos(text) => self.add_kubernetes_slos(title, &text, options),
             ConvertedObject::Alerting(text) => {
                 let file = self.isobar.alertmanager_file.as_deref();
-                crate::alertmanager::load_config_from_sources(
+                crate::alertmanager::load_alertmanager_config_with_cached_files(
                     &self.sources,
                     file,
                     std::slice::from_ref(&text),

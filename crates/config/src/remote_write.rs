@@ -66,7 +66,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
         }
         let log_failed = item.read_bool_or_false("failed_request_logging");
 
-        let mut http = HttpConfig { any_address, ..http::read_client_config(&mut item, false) };
+        let mut http = HttpConfig { any_address, ..http::read_http_client_config(&mut item, false) };
         let mut settings = Settings {
             name: name.unwrap_or_default(),
             url: String::new(),
@@ -79,14 +79,14 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             log_failed,
             ..Settings::default()
         };
-        read_queue_config(&mut item, &mut settings);
+        read_remote_write_queue_config(&mut item, &mut settings);
         read_metadata_config(&mut item, &mut settings);
         cloud_auth::read_remote_write_auth(&mut item, &mut http);
 
         if let Some(url) = url {
             settings.url = http_client::redact_url(url.expose());
             if settings.name.is_empty() {
-                settings.name = default_endpoint_name(url.expose(), &endpoints);
+                settings.name = default_remote_write_endpoint_name(url.expose(), &endpoints);
             }
             endpoints.push(RemoteWrite { settings, url, http, headers, timeout });
         }
@@ -97,13 +97,13 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
 
 /// Derives the name of an unnamed endpoint from its URL. The name must survive changes to other
 /// keys, because the queue identifies endpoints by it.
-fn default_endpoint_name(url: &str, others: &[RemoteWrite]) -> String {
+fn default_remote_write_endpoint_name(url: &str, others: &[RemoteWrite]) -> String {
     let same_url_count = others.iter().filter(|other| other.url.expose() == url).count().to_string();
     let hash = Labels::from_pairs([("url", url), ("nth", &same_url_count)]).unwrap_or_default().hash128();
     format!("{:06x}", hash >> 104)
 }
 
-fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
+fn read_remote_write_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
     let Some(mut queue) = item.subsection("queue_config") else { return };
     let fields = [
         ("capacity", &mut settings.capacity),

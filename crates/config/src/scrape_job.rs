@@ -199,7 +199,7 @@ impl HistogramOptions {
 fn read_scrape_protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol>> {
     let key = "scrape_protocols";
     if !section.has_value(key) {
-        section.get(key);
+        section.consume_non_null_yaml_value(key);
         return None;
     }
 
@@ -405,7 +405,7 @@ pub(crate) fn read_scrape_job(
         global.extra_metrics
     });
 
-    job.http = http::read_client_config(&mut section, true);
+    job.http = http::read_http_client_config(&mut section, true);
     job.relabel = read_relabel_rules(
         &mut section,
         "relabel_configs",

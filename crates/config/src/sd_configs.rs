@@ -105,7 +105,7 @@ fn is_valid_file_sd_pattern(name: &str) -> bool {
 
 fn read_http_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     section.read_subsections("http_sd_configs", "empty or null section in http_sd_configs", |mut item| {
-        let http = http::read_client_config(&mut item, true);
+        let http = http::read_http_client_config(&mut item, true);
         let refresh = item.read_duration_or("refresh_interval", 60_000);
         match item.read_url("url") {
             None => item.report_validation_error("url", "URL is missing"),
@@ -152,7 +152,7 @@ fn read_polled_sd_configs(
 ) {
     let key = format!("{name}_sd_configs");
     section.read_subsections(&key, &format!("empty or null section in {key}"), |mut item| {
-        let mut http = http::read_client_config(&mut item, true);
+        let mut http = http::read_http_client_config(&mut item, true);
         let refresh = duration_from_ms(item.read_duration_or("refresh_interval", default_refresh_ms));
         if let Some(kind) = read(&mut item, &mut http) {
             sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
@@ -250,7 +250,7 @@ fn read_server_url(item: &mut Section<'_>, key: &str) -> Option<Secret> {
 pub(crate) fn validate_target_groups(groups: &[TargetGroup], job: &scrape::JobConfig) -> Result<(), String> {
     for group in groups {
         for target in &group.targets {
-            scrape::populate_labels(target, &group.labels, job).map_err(|error| {
+            scrape::build_and_relabel_target_labels(target, &group.labels, job).map_err(|error| {
                 format!("target {:?} in group {}: {error}", mask_url_passwords(target), group.source)
             })?;
         }

@@ -34,7 +34,7 @@ pub struct Problem {
 
 /// Parses the first YAML document of `text`. Prometheus ignores further documents too.
 pub(crate) fn parse_yaml(text: &str) -> Result<Node, Problem> {
-    yaml::parse(text).map_err(|yaml::YamlError { line, column, message }| Problem { line, column, message })
+    yaml::parse_yaml_document(text).map_err(|yaml::YamlError { line, column, message }| Problem { line, column, message })
 }
 
 /// A line and column in a configuration file.
@@ -221,7 +221,7 @@ impl<'a> Section<'a> {
 
     /// Marks `key` as consumed and returns its YAML value. Returns `None` if the value is absent or
     /// null.
-    pub(crate) fn get(&mut self, key: &str) -> Option<&'a Node> {
+    pub(crate) fn consume_non_null_yaml_value(&mut self, key: &str) -> Option<&'a Node> {
         self.consume_yaml_key(key).flatten()
     }
 
@@ -404,7 +404,7 @@ impl<'a> Section<'a> {
 
     /// Reads an optional finite float and records it in the effective configuration.
     pub(crate) fn read_float(&mut self, key: &str) -> Option<f64> {
-        let node = self.get(key)?;
+        let node = self.consume_non_null_yaml_value(key)?;
         let value = node.as_float().filter(|value| value.is_finite());
         match value {
             Some(value) => self.record_effective_value(key, EffectiveValue::Float(value)),
@@ -418,7 +418,7 @@ impl<'a> Section<'a> {
     /// Reads a duration in ms without recording it in the effective configuration. Returns `None`
     /// if it is absent or 0.
     pub(crate) fn read_raw_duration(&mut self, key: &str) -> Option<i64> {
-        self.get(key)?;
+        self.consume_non_null_yaml_value(key)?;
         let text = self.read_raw_text(key)?;
         match parse_duration(&text) {
             Ok(ms) => (ms != 0).then_some(ms),
@@ -447,8 +447,8 @@ impl<'a> Section<'a> {
     /// Reads a size in bytes, or `default` if it is absent or 0. Records a non-zero result in the
     /// effective configuration.
     pub(crate) fn read_size_or(&mut self, key: &str, default: u64) -> u64 {
-        let text = if self.get(key).is_some() { self.read_raw_text(key) } else { None };
-        let parsed = text.map(|text| size::parse(&text));
+        let text = if self.consume_non_null_yaml_value(key).is_some() { self.read_raw_text(key) } else { None };
+        let parsed = text.map(|text| size::parse_byte_size(&text));
         let bytes = match parsed {
             Some(Err(error)) => {
                 self.report_validation_error(key, error);
@@ -459,14 +459,14 @@ impl<'a> Section<'a> {
         };
 
         if bytes != 0 {
-            self.record_effective_value(key, EffectiveValue::Text(size::format(bytes)));
+            self.record_effective_value(key, EffectiveValue::Text(size::format_byte_size(bytes)));
         }
         bytes
     }
 
     /// Returns the items of the YAML list under `key`. Reports an error if the value is not a list.
     pub(crate) fn read_list_items(&mut self, key: &str) -> Vec<&'a Node> {
-        let Some(node) = self.get(key) else { return Vec::new() };
+        let Some(node) = self.consume_non_null_yaml_value(key) else { return Vec::new() };
         match &node.kind {
             Kind::List(items) => items.iter().collect(),
             _ => {
@@ -519,7 +519,7 @@ impl<'a> Section<'a> {
     /// Returns a reader for the YAML mapping under `key`, or `None` if the key is absent or null.
     pub(crate) fn subsection(&mut self, key: &str) -> Option<Self> {
         let path = self.key_path(key);
-        self.get(key).map(|node| Self::new(self.reader, node, path))
+        self.consume_non_null_yaml_value(key).map(|node| Self::new(self.reader, node, path))
     }
 
     /// Returns a reader for the YAML mapping under `key`, treating a null as an empty mapping.
@@ -567,7 +567,7 @@ impl<'a> Section<'a> {
     /// Accepts the value of `key` without validation, and records it in the effective configuration
     /// with possible secrets masked.
     pub(crate) fn read_unvalidated_value(&mut self, key: &str) {
-        if let Some(node) = self.get(key) {
+        if let Some(node) = self.consume_non_null_yaml_value(key) {
             let masked = mask_secrets(node, key);
             self.record_effective_value(key, masked);
         }

@@ -55,7 +55,7 @@ impl ConfigSources {
         if let Some(paths) = self.0.lock().patterns.get(pattern) {
             return Ok(paths.clone());
         }
-        let paths = golang::glob::glob(pattern)?;
+        let paths = golang::glob::expand_file_glob(pattern)?;
         self.0.lock().patterns.insert(pattern.to_owned(), paths.clone());
         Ok(paths)
     }

@@ -26,7 +26,7 @@ fn load_scrape_job(keys: &str) -> JobConfig {
 
 /// Asserts that loading `text` fails and that its first error, formatted as `line:column: message`,
 /// is `want`.
-fn assert_first_problem(text: &str, want: &str) {
+fn assert_first_config_error(text: &str, want: &str) {
     let error = load_config_text(text).expect_err(text);
     let problem = &error.problems[0];
     let got = format!("{}:{}: {}", problem.line, problem.column, problem.message);
@@ -65,7 +65,7 @@ fn jobs_inherit_global_settings_and_defaults() {
 }
 
 #[test]
-fn every_key_of_a_job_is_read() {
+fn every_scrape_config_key_is_parsed() {
     let got = load_scrape_job(
         "honor_labels: yes
 honor_timestamps: false
@@ -169,65 +169,65 @@ http_sd_configs:
 
 #[test]
 fn config_errors_report_line_and_column() {
-    assert_first_problem("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
-    assert_first_problem(
+    assert_first_config_error("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
+    assert_first_config_error(
         "global:\n  scrape_intervall: 1s\n",
         "2:3: field scrape_intervall not found in global, did you mean scrape_interval?",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "global:\n  scrape_interval: 1.5h\n",
         "2:20: unknown unit \".\" in duration \"1.5h\"",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "global: {scrape_interval: 5s, scrape_timeout: 6s}\n",
         "1:47: global scrape timeout greater than scrape interval",
     );
 
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n- job_name: a\n",
         "3:13: found multiple scrape configs with job name \"a\" in p.yml",
     );
-    assert_first_problem("scrape_configs:\n- honor_labels: true\n", "2:3: job_name is empty");
-    assert_first_problem("scrape_configs:\n-\n", "2:2: empty or null scrape config section");
-    assert_first_problem(
+    assert_first_config_error("scrape_configs:\n- honor_labels: true\n", "2:3: job_name is empty");
+    assert_first_config_error("scrape_configs:\n-\n", "2:2: empty or null scrape config section");
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  static_configs:\n  - targets: [\"http://a/m\"]\n",
         "4:14: \"http://a/m\" is not a valid hostname",
     );
 
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - action: nope\n",
         "4:13: unknown relabel action \"nope\"",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - regex: '('\n    target_label: b\n",
         &format!("4:12: {}", model::regex::Regex::compile_anchored("(").unwrap_err()),
     );
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 5s\n  scrape_timeout: 10s\n",
         "4:19: scrape timeout greater than scrape interval for scrape config with job name \"a\"",
     );
 
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  sample_limit: -1\n",
         "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  body_size_limit: 10Q\n",
         "3:20: units: unknown unit \"Q\" in \"10Q\"",
     );
 
-    assert_first_problem("scrape_configs: {}\n", "1:17: scrape_configs must be a list");
-    assert_first_problem("a: 1\na: 2\n", "2:1: duplicate mapping key: a");
-    assert_first_problem("a: [\n", "1:4: unclosed bracket '['");
-    assert_first_problem(
+    assert_first_config_error("scrape_configs: {}\n", "1:17: scrape_configs must be a list");
+    assert_first_config_error("a: 1\na: 2\n", "2:1: duplicate mapping key: a");
+    assert_first_config_error("a: [\n", "1:4: unclosed bracket '['");
+    assert_first_config_error(
         "isobar:\n  regoin: eu\n",
         "2:3: field regoin not found in isobar, did you mean region?",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  consul_sd_configs:\n  - sever: x\n",
         "4:5: field sever not found in scrape_configs[job_name=\"a\"].consul_sd_configs[0], did you mean server?",
     );
-    assert_first_problem("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
+    assert_first_config_error("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
 
     let several = load_config_text("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
     assert_eq!(several.problems.len(), 2);
@@ -253,29 +253,29 @@ fn conflicting_or_invalid_http_client_keys_are_rejected() {
             "4:17: oauth2 and bearer_token are configured together",
         ),
     ] {
-        assert_first_problem(&job_with(keys), &format!("{want}: {conflict_message}"));
+        assert_first_config_error(&job_with(keys), &format!("{want}: {conflict_message}"));
         assert_eq!(load_config_text(&job_with(keys)).unwrap_err().problems.len(), 1, "{keys}");
     }
 
     load_valid_config(&job_with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
-    assert_first_problem(
+    assert_first_config_error(
         &job_with("authorization: {type: Basic}"),
         "3:25: authorization type cannot be set to \"basic\", use \"basic_auth\" instead",
     );
-    assert_first_problem(
+    assert_first_config_error(
         &job_with("tls_config: {cert_file: x}"),
         "3:15: exactly one of key or key_file must be configured when a client certificate is configured",
     );
 
-    assert_first_problem(
+    assert_first_config_error(
         &job_with("http_headers: {Host: {values: [x]}}"),
         "3:24: setting header \"Host\" is not allowed",
     );
-    assert_first_problem(
+    assert_first_config_error(
         &job_with("no_proxy: x"),
         "3:13: if no_proxy is configured, proxy_url must also be configured",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "remote_write: [{url: 'http://a/', headers: {Host: x}}]\n",
         "1:51: Host is a reserved header. It must not be changed",
     );
@@ -298,7 +298,7 @@ fn null_extra_scrape_metrics_is_inherited_but_null_otlp_option_is_false() {
 /// The expected meaning of a key without a value is taken from `/api/v1/status/config` of
 /// Prometheus 3.16.
 #[test]
-fn null_values_mean_empty_zero_or_false() {
+fn null_config_values_load_as_empty_zero_or_false() {
     let got = load_scrape_job(
         "honor_timestamps:
 follow_redirects: ~
@@ -351,11 +351,11 @@ file_sd_configs:
     assert!(groups[1].targets.is_empty() && groups[1].labels.iter().next().is_none());
     assert!(matches!(&got.discovery[0], Discovery::File { refresh, .. } if refresh.as_secs() == 300));
 
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  relabel_configs: [{action: }]\n",
         "3:28: relabel action cannot be empty",
     );
-    assert_first_problem("scrape_configs:\n- job_name:\n", "2:3: job_name is empty");
+    assert_first_config_error("scrape_configs:\n- job_name:\n", "2:3: job_name is empty");
 }
 
 /// The expected values are those that Prometheus shows after loading the same configuration.
@@ -369,7 +369,7 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
 
     for written in ["'100'", "1,000", "-1", "true", "''"] {
         let text = format!("scrape_configs:\n- job_name: a\n  sample_limit: {written}\n");
-        assert_first_problem(
+        assert_first_config_error(
             &text,
             "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
         );
@@ -383,7 +383,7 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
 }
 
 #[test]
-fn large_realistic_files_hit_no_parser_limit() {
+fn large_realistic_config_files_hit_no_yaml_parser_limit() {
     let comments = "      # - old:9100\n".repeat(5_000);
     let hosts =
         |n: usize| (0..n).map(|i| format!("    - {{targets: ['h{i}:1'], labels: *l}}\n")).collect::<String>();
@@ -428,7 +428,7 @@ fn passwords_in_addresses_are_rejected_and_masked() {
 }
 
 #[test]
-fn keys_without_effect_are_listed_as_inactive() {
+fn config_keys_without_effect_are_listed_as_inactive() {
     let loaded = load_valid_config(
         "global: {external_labels: {zone: $ZONE}, scrape_protocols: [PrometheusProto, PrometheusText0.0.4]}
 rule_files: [r.yml]
@@ -640,7 +640,7 @@ fn oauth2_is_read_and_its_secrets_are_masked() {
 
     let yaml = loaded.to_yaml();
     assert!(!yaml.contains("canary") && !yaml.contains("u:p@") && yaml.contains("audience: api"), "{yaml}");
-    assert_first_problem(
+    assert_first_config_error(
         "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me}\n",
         "3:11: oauth2 token_url must be configured",
     );
@@ -704,7 +704,7 @@ fn scraping_native_histograms_prefers_the_protobuf_protocol() {
 }
 
 #[test]
-fn every_otlp_key_is_read() {
+fn every_otlp_config_key_is_parsed() {
     use api::{OtlpPromote, OtlpSettings, OtlpStrategy};
     assert_eq!(load_valid_config("").otlp, OtlpSettings::default());
 
@@ -730,11 +730,11 @@ fn every_otlp_key_is_read() {
     let got = otlp("promote_all_resource_attributes: true, ignore_resource_attributes: [x]");
     assert_eq!(got.promote, OtlpPromote::AllExcept(names(&["x"])));
 
-    assert_first_problem(
+    assert_first_config_error(
         "global: {metric_name_validation_scheme: legacy}\notlp: {translation_strategy: NoTranslation}\n",
         "2:30: OTLP translation strategy \"NoTranslation\" is not allowed when UTF8 is disabled",
     );
-    assert_first_problem(
+    assert_first_config_error(
         "otlp: {ignore_resource_attributes: [x]}\n",
         "1:36: 'ignore_resource_attributes' cannot be configured unless 'promote_all_resource_attributes' is true",
     );
@@ -749,7 +749,7 @@ fn fallback_receivers_and_delivery_modes_are_read() {
         (&["mail".into(), "hook".into()][..], 90_000)
     );
     assert_eq!(extras.no_duplicate.into_iter().collect::<Vec<_>>(), ["hook"]);
-    assert_first_problem(
+    assert_first_config_error(
         "isobar: {alerting: {fallback: {pager: []}}}",
         "1:39: \"pager\" lists no fallback receiver",
     );

@@ -29,7 +29,7 @@ impl UiConfig {
     pub fn read_dashboard_files(&self) -> Vec<DashboardFile> {
         let mut texts = std::collections::BTreeMap::new();
         for pattern in &self.dashboards {
-            match golang::glob::glob(pattern) {
+            match golang::glob::expand_file_glob(pattern) {
                 Ok(paths) if !paths.is_empty() => texts.extend(
                     paths.iter().map(|path| (path.display().to_string(), crate::read_text_file(path))),
                 ),
@@ -85,7 +85,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
 
     let mut services = Vec::new();
     block.read_subsections("services", "empty or null section in services", |mut entry| {
-        services.push(read_service_metrics(&mut entry));
+        services.push(read_ui_service_metrics_config(&mut entry));
         entry.into_effective_config()
     });
     UiConfig {
@@ -97,7 +97,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     }
 }
 
-fn read_service_metrics(entry: &mut Section<'_>) -> ServiceMetrics {
+fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
     let [requests, duration, saturation] = ["requests", "duration", "saturation"].map(|key| {
         let name = entry.read_text(key)?;
         if name.is_empty() || name.contains(['{', '(', ' ']) {
@@ -131,7 +131,7 @@ fn read_service_metrics(entry: &mut Section<'_>) -> ServiceMetrics {
 
 fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
     let mut section = block.subsection("dashboard_configmaps")?;
-    let client = crate::http::read_client_config(&mut section, true);
+    let client = crate::http::read_http_client_config(&mut section, true);
     let access = read_kubernetes_api_access(&mut section, client, false);
     let namespaces = section.read_text_list("namespaces");
     let selector = section.read_text_or("selector", "grafana_dashboard");

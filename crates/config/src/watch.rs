@@ -13,7 +13,7 @@ use crate::section::{Reader, Section, parse_yaml};
 /// Alertmanager files that it refers to. Checks every `interval` and never returns.
 /// `last_fingerprint` is the [`config_fingerprint`] of the active configuration, taken before it
 /// was read.
-pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
+pub async fn reload_config_on_change<F: Future<Output = Result<(), String>>>(
     path: PathBuf,
     mut last_fingerprint: Option<u64>,
     interval: Duration,
@@ -84,7 +84,7 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
     }
 
     for pattern in patterns {
-        for file in golang::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
+        for file in golang::glob::expand_file_glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
             let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;
             for part in [file.as_os_str().as_encoded_bytes(), &content] {
                 hasher.write_usize(part.len());
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprint_changes_with_referenced_files() {
+    fn config_fingerprint_changes_with_referenced_files() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         write(
@@ -140,7 +140,7 @@ mod tests {
 
         let initial_fingerprint = config_fingerprint(&path).ok();
         std::fs::write(&path, "global:\n# changed before anybody looked\n").unwrap();
-        let task = tokio::spawn(reload_on_change(
+        let task = tokio::spawn(reload_config_on_change(
             path.clone(),
             initial_fingerprint,
             Duration::from_millis(100),

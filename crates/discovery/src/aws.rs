@@ -3,7 +3,7 @@
 pub mod ec2;
 pub mod lightsail;
 
-use http_client::api::{Api, ApiError, Request, encode_query};
+use http_client::api::{Api, ApiError, Request, encode_url_query_string};
 use http_client::auth::aws::{Account, Credentials};
 use http_client::xml;
 use serde_json::Value;
@@ -24,10 +24,10 @@ impl<'a> Session<'a> {
 
     /// Posts `fields` as a signed form to the AWS service and parses its XML response.
     async fn post_form(&self, fields: &[(&str, &str)]) -> Result<Value, ApiError> {
-        let form = encode_query(fields.iter().copied());
+        let form = encode_url_query_string(fields.iter().copied());
         let body =
             self.send_signed_request("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
-        xml::parse(&String::from_utf8_lossy(&body))
+        xml::parse_xml_to_json(&String::from_utf8_lossy(&body))
             .map_err(|reason| ApiError::from_message(format!("{}: {reason}", self.credentials.endpoint)))
     }
 
@@ -42,6 +42,6 @@ impl<'a> Session<'a> {
             request = request.with_header("x-amz-target", target)?;
         }
         let request = request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
-        Ok(retry::send_with_retries(self.api, request).await?.body)
+        Ok(retry::send_discovery_request_with_retries(self.api, request).await?.body)
     }
 }

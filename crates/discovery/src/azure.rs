@@ -103,7 +103,7 @@ impl Azure {
 
     async fn get_json(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
         let request = Request::get(url).with_header("authorization", &format!("Bearer {token}"))?;
-        parse_json_response(url, &retry::send_with_retries(api, request).await?.body)
+        parse_json_response(url, &retry::send_discovery_request_with_retries(api, request).await?.body)
     }
 
     async fn list_all_pages(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
+use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
 use crate::refresh::TargetsByQuery;
 
 /// The number of Consul services that are queried concurrently.
@@ -79,7 +79,7 @@ impl Consul {
         let options = self.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let tags = tags.iter().map(|tag| ("tag", tag.as_str()));
         let nodes = nodes.iter().map(|node| ("node-meta", node.as_str()));
-        encode_query(
+        encode_url_query_string(
             options.chain(tags).chain(nodes).chain((!filter.is_empty()).then_some(("filter", filter))),
         )
     }
@@ -104,7 +104,7 @@ impl Consul {
 
         labels
             .set("service", name)
-            .set("tags", join_with_enclosing_separators(&json_strings(&service["Tags"]), &self.tag_separator))
+            .set("tags", join_with_enclosing_separators(&json_array_to_strings(&service["Tags"]), &self.tag_separator))
             .set("health", aggregate_health(&instance["Checks"]))
             .set_labels_from_json_map("metadata_", &node["Meta"])
             .set_labels_from_json_map("service_metadata_", &service["Meta"])
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_services_are_discovered_and_a_failing_one_is_reported() {
+    async fn all_consul_services_are_discovered_and_a_failing_one_is_reported() {
         let server = start_mock_service(&[
             ("/v1/catalog/services?dc=dc1&stale=", r#"{"web": ["a"], "bad": [], "none": null}"#),
             ("/v1/health/service/web?dc=dc1&stale=", WEB),

@@ -63,7 +63,7 @@ async fn fetch_docker_objects(
 
     let host = host.expose().trim_end_matches('/');
     match host.strip_prefix("unix://") {
-        Some(file) => socket::get_json(file, &path).await,
+        Some(file) => socket::fetch_json_over_unix_socket(file, &path).await,
         None => api.get_json(&format!("{}{path}", host.replacen("tcp://", "http://", 1))).await,
     }
 }
@@ -217,7 +217,7 @@ mod tests {
     ];
 
     #[tokio::test]
-    async fn containers_yield_a_target_per_port_and_network() {
+    async fn docker_discovery_yields_a_target_per_container_port_and_network() {
         let server = start_mock_service(PAGES).await;
         let host = Secret::new(format!("tcp://{}", server.host_and_port()));
         let docker = Docker { host, ..Docker::default() };

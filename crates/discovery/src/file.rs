@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use golang::glob::glob;
+use golang::glob::expand_file_glob;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::Sender;
 use crate::config::TargetGroup;
-use crate::groups::{read_target_groups_file, with_origin_label};
+use crate::groups::{read_target_groups_file, label_target_groups_with_origin};
 
 /// How often the modification times of the files are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ impl FileSource {
     fn reload_files(&mut self, reload_all: bool) -> bool {
         let mut paths = Vec::new();
         for pattern in &self.patterns {
-            match glob(pattern) {
+            match expand_file_glob(pattern) {
                 Ok(found) => paths.extend(found),
                 Err(error) => {
                     self.errors.inc();
@@ -90,7 +90,7 @@ impl FileSource {
 
             match read_target_groups_file(&path) {
                 Ok(groups) => {
-                    let groups = with_origin_label(groups, "__meta_filepath", &path.to_string_lossy());
+                    let groups = label_target_groups_with_origin(groups, "__meta_filepath", &path.to_string_lossy());
                     changed |= cached.is_none_or(|(_, old)| *old != groups);
                     self.files.insert(path, (version, groups));
                 }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn added_changed_invalid_and_removed_files_are_handled() {
+    fn file_sd_follows_added_changed_and_removed_files_and_keeps_targets_of_invalid_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();

@@ -1,12 +1,12 @@
 //! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream `discovery/gce/gce.go`.
 
-use http_client::api::{Api, ApiError, Request, encode_query, json_scalar_to_string, percent_encode};
+use http_client::api::{Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, percent_encode};
 use http_client::auth::environment::Environment;
 use http_client::auth::google::{self, GoogleIam};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_array_to_strings};
 
 /// The base URL of the Compute Engine API.
 const SERVER: &str = "https://compute.googleapis.com";
@@ -60,7 +60,7 @@ impl Gce {
         let mut next_token = String::new();
         loop {
             let options = [("filter", &*self.filter), ("pageToken", &*next_token)];
-            let options = encode_query(options.into_iter().filter(|(_, value)| !value.is_empty()));
+            let options = encode_url_query_string(options.into_iter().filter(|(_, value)| !value.is_empty()));
             let mut request = Request::get(format!("{url}?{options}"));
             if !quota_project.is_empty() {
                 request = request.with_header("x-goog-user-project", &quota_project)?;
@@ -101,7 +101,7 @@ impl Gce {
                 json_scalar_to_string(&interface["networkIP"]),
             );
         }
-        let tags = json_strings(&instance["tags"]["items"]);
+        let tags = json_array_to_strings(&instance["tags"]["items"]);
         if !tags.is_empty() {
             labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }

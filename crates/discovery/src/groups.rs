@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use golang::{Decoder, yaml};
-use model::text::{TextError, decode};
+use model::text::{TextError, decode_utf8_or_utf16_text};
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 
 use crate::config::TargetGroup;
@@ -85,13 +85,13 @@ impl<'de> Visitor<'de> for GroupVisitor {
 
 /// Parses a JSON list of target groups.
 pub fn parse_target_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
-    let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode(text)?)?;
+    let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode_utf8_or_utf16_text(text)?)?;
     validate_target_groups(groups)
 }
 
 /// Parses a YAML list of target groups.
 pub fn parse_target_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
-    let root = yaml::parse(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
+    let root = yaml::parse_yaml_document(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
     let mut decoder = Decoder::default();
     let items = decoder.list_items(&root, "[]*targetgroup.Group");
     let groups = items
@@ -126,7 +126,7 @@ pub fn read_target_groups_file(path: &Path) -> Result<Vec<TargetGroup>, GroupsEr
     let extension = path.extension().map(|e| e.to_string_lossy().to_ascii_lowercase()).unwrap_or_default();
     match extension.as_str() {
         "json" => parse_target_groups_json(&content),
-        "yml" | "yaml" => parse_target_groups_yaml(&decode(&content)?),
+        "yml" | "yaml" => parse_target_groups_yaml(&decode_utf8_or_utf16_text(&content)?),
         _ => Err(GroupsError::Extension(format!(".{extension}"))),
     }
 }
@@ -145,7 +145,7 @@ fn validate_target_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<T
 }
 
 /// Sets `label` to `origin` in each group and prefixes the group's source with `origin`.
-pub(crate) fn with_origin_label(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
+pub(crate) fn label_target_groups_with_origin(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
     for group in &mut groups {
         group.labels.insert(label, origin);
         group.source = format!("{origin}:{}", group.source);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn nulls_key_case_comments_and_large_files_are_handled() {
+    fn target_group_parser_accepts_nulls_comments_large_files_and_json_keys_in_any_case() {
         let yaml = "- targets: ['a:1']\n  labels:\n    dc: north\n    rack:\n    row: ~\n    text: 'null'\n";
         let got = parse_target_groups_yaml(yaml).unwrap().remove(0).labels;
         assert_eq!((&got["rack"], &got["row"], &got["text"]), ("", "", "null"));

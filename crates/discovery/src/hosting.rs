@@ -11,10 +11,10 @@ pub mod vultr;
 use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
-use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_with_enclosing_separators, json_array_to_strings};
 
 /// Removes the array `name` from a response page and returns its items.
-fn take_page_items(page: &mut Value, name: &str) -> Vec<Value> {
+fn take_items_from_response_page(page: &mut Value, name: &str) -> Vec<Value> {
     match page[name].take() {
         Value::Array(items) => items,
         _ => Vec::new(),
@@ -23,7 +23,7 @@ fn take_page_items(page: &mut Value, name: &str) -> Vec<Value> {
 
 /// Fetches all pages and returns the items of their array `name`. The page number is appended to
 /// `url`. `has_next_page` receives a page and its item count.
-async fn fetch_all_pages(
+async fn fetch_paginated_api_items(
     api: &Api,
     url: &str,
     name: &str,
@@ -32,7 +32,7 @@ async fn fetch_all_pages(
     let mut items = Vec::new();
     for number in 1_u32.. {
         let mut page: Value = api.get_json(&format!("{url}{number}")).await?;
-        let page_items = take_page_items(&mut page, name);
+        let page_items = take_items_from_response_page(&mut page, name);
         let count = page_items.len();
         items.extend(page_items);
         if count == 0 || !has_next_page(&page, count) {
@@ -45,7 +45,7 @@ async fn fetch_all_pages(
 /// Sets a label to the values of a JSON array, with commas between and around them, unless the
 /// array is empty.
 pub(crate) fn set_comma_separated_label(labels: &mut MetaLabels, name: &str, list: &Value) {
-    let values = json_strings(list);
+    let values = json_array_to_strings(list);
     if !values.is_empty() {
         labels.set(name, join_with_enclosing_separators(&values, ","));
     }

@@ -10,7 +10,7 @@ use http_client::{ClientError, FetchRequest, HttpClient, Secret, Url};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
-use crate::groups::{MAX_BYTES, parse_target_groups_json, with_origin_label};
+use crate::groups::{MAX_BYTES, parse_target_groups_json, label_target_groups_with_origin};
 use crate::{Sender, SourceHealth};
 
 /// A source that polls an HTTP server for target groups.
@@ -98,6 +98,6 @@ impl HttpSource {
         }
 
         let groups = parse_target_groups_json(&response.body).map_err(|e| e.to_string())?;
-        Ok(with_origin_label(groups, "__meta_url", &url.redacted()))
+        Ok(label_target_groups_with_origin(groups, "__meta_url", &url.redacted()))
     }
 }

@@ -260,8 +260,9 @@ struct CacheOpener<'a> {
 }
 
 impl CacheOpener<'_> {
-    /// Watches the resource `plural` in each of `namespaces`, or returns an empty cache unless
-    /// `is_needed`. `name` is the role name used in selectors and metrics.
+    /// Returns a cache that watches the Kubernetes resource type `plural` (such as `pods`) in each
+    /// of `namespaces`, or an empty cache unless `is_needed`. `name` is the discovery role used in
+    /// selectors and metrics.
     fn open_kubernetes_object_cache<T: Object + DeserializeOwned>(
         &self,
         is_needed: bool,

@@ -17,7 +17,8 @@ type Pair = (Arc<str>, Arc<str>);
 pub struct GroupLabels {
     /// The labels shared with other groups, sorted by name.
     common: Arc<[Pair]>,
-    /// The labels of this group only, sorted by name. They override the common labels.
+    /// The labels that only this target group has, sorted by name. They override the labels shared
+    /// with other groups.
     own: Vec<Pair>,
 }
 

@@ -32,7 +32,7 @@ impl LabelNameInterner {
 pub(crate) struct MetaLabels {
     /// The prefix of the label names: `__meta_<kind>_`.
     prefix: &'static str,
-    /// The interner for label names, used by mechanisms with many targets.
+    /// The interner for label names, used by discovery mechanisms with many targets.
     interner: Option<Arc<LabelNameInterner>>,
     /// The labels shared by all clones of this builder; see [`MetaLabels::share_labels_with_clones`].
     common: Arc<[(Arc<str>, Arc<str>)]>,
@@ -125,7 +125,7 @@ impl MetaLabels {
 }
 
 /// Converts a JSON array of scalars to strings.
-pub(crate) fn json_strings(value: &Value) -> Vec<String> {
+pub(crate) fn json_array_to_strings(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().map(json_scalar_to_string).collect()
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn join_with_enclosing_separators(values: &[String], separator: &str)
 
 /// Formats groups for tests: one target per line, with label names stripped of `__meta_`.
 #[cfg(test)]
-pub(crate) fn format_groups(groups: &[TargetGroup]) -> String {
+pub(crate) fn format_target_groups(groups: &[TargetGroup]) -> String {
     let line = |group: &TargetGroup| {
         let labels =
             group.labels.iter().map(|(n, v)| format!(" {}={v}", n.strip_prefix("__meta_").unwrap_or(n)));

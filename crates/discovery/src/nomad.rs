@@ -1,11 +1,11 @@
 //! Services of a Nomad cluster (`nomad_sd_configs`). Source: upstream `discovery/nomad/nomad.go`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
+use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
 
 /// The settings of one `nomad_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,7 +24,7 @@ pub struct Nomad {
 
 impl Nomad {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let mut options = encode_query([("namespace", &*self.namespace), ("region", &*self.region)]);
+        let mut options = encode_url_query_string([("namespace", &*self.namespace), ("region", &*self.region)]);
         if self.allow_stale {
             options.push_str("&stale=");
         }
@@ -60,7 +60,7 @@ impl Nomad {
             ],
         );
 
-        let tags = json_strings(&instance["Tags"]);
+        let tags = json_array_to_strings(&instance["Tags"]);
         if !tags.is_empty() {
             labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }

@@ -10,7 +10,7 @@ use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 use identity::Project;
 
 const PREFIX: &str = "__meta_openstack_";
@@ -67,7 +67,7 @@ impl OpenStack {
         match self.role {
             Role::Hypervisor => {
                 let url = format!("{}os-hypervisors/detail", project.service_url("compute")?);
-                let hypervisors = list_all_pages(api, &project, &url, "hypervisors").await?;
+                let hypervisors = fetch_paginated_openstack_list(api, &project, &url, "hypervisors").await?;
                 Ok(hypervisors.iter().map(|hypervisor| self.build_hypervisor_target(hypervisor)).collect())
             }
             Role::Instance => self.fetch_instance_targets(api, &project).await,
@@ -103,8 +103,8 @@ impl OpenStack {
         api: &Api,
         project: &Project,
     ) -> Result<Vec<TargetGroup>, ApiError> {
-        let network = network_api_url(project)?;
-        let ports = list_all_pages(api, project, &format!("{network}ports"), "ports").await?;
+        let network = openstack_network_api_url(project)?;
+        let ports = fetch_paginated_openstack_list(api, project, &format!("{network}ports"), "ports").await?;
         let devices: BTreeMap<String, String> = ports
             .iter()
             .map(|port| (json_scalar_to_string(&port["id"]), json_scalar_to_string(&port["device_id"])))
@@ -113,7 +113,7 @@ impl OpenStack {
         // Floating IPs, keyed by instance ID and fixed IP.
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
-        for ip in list_all_pages(api, project, &format!("{network}floatingips"), "floatingips").await? {
+        for ip in fetch_paginated_openstack_list(api, project, &format!("{network}floatingips"), "floatingips").await? {
             let port = json_scalar_to_string(&ip["port_id"]);
             let fixed = json_scalar_to_string(&ip["fixed_ip_address"]);
             let public = json_scalar_to_string(&ip["floating_ip_address"]);
@@ -126,8 +126,8 @@ impl OpenStack {
         let tenants_param = if self.all_tenants { "?all_tenants=true" } else { "" };
         let url = format!("{}servers/detail{tenants_param}", project.service_url("compute")?);
         let mut targets = Vec::new();
-        for server in list_all_pages(api, project, &url, "servers").await? {
-            let Some(common) = instance_labels(&server) else { continue };
+        for server in fetch_paginated_openstack_list(api, project, &url, "servers").await? {
+            let Some(common) = openstack_instance_labels(&server) else { continue };
             for (pool, addresses) in server["addresses"].as_object().into_iter().flatten() {
                 for address in addresses.as_array().into_iter().flatten() {
                     let address = json_scalar_to_string(&address["addr"]);
@@ -161,12 +161,12 @@ impl OpenStack {
         // Some clouds already include the API version in the service URL.
         let service = project.service_url("load-balancer")?.replace("v2.0/", "");
         let balancers =
-            list_all_pages(api, project, &format!("{service}v2.0/lbaas/loadbalancers"), "loadbalancers")
+            fetch_paginated_openstack_list(api, project, &format!("{service}v2.0/lbaas/loadbalancers"), "loadbalancers")
                 .await?;
         let listeners =
-            list_all_pages(api, project, &format!("{service}v2.0/lbaas/listeners"), "listeners").await?;
+            fetch_paginated_openstack_list(api, project, &format!("{service}v2.0/lbaas/listeners"), "listeners").await?;
         let floating =
-            list_all_pages(api, project, &format!("{}floatingips", network_api_url(project)?), "floatingips")
+            fetch_paginated_openstack_list(api, project, &format!("{}floatingips", openstack_network_api_url(project)?), "floatingips")
                 .await?;
 
         let target = |balancer: &Value| {
@@ -190,7 +190,7 @@ impl OpenStack {
                     ("project_id", "/project_id"),
                 ],
             );
-            labels.set("loadbalancer_tags", json_strings(&balancer["tags"]).join(","));
+            labels.set("loadbalancer_tags", json_array_to_strings(&balancer["tags"]).join(","));
 
             let port = json_scalar_to_string(&balancer["vip_port_id"]);
             if let Some(ip) =
@@ -211,12 +211,12 @@ impl OpenStack {
     }
 }
 
-fn network_api_url(project: &Project) -> Result<String, ApiError> {
+fn openstack_network_api_url(project: &Project) -> Result<String, ApiError> {
     Ok(format!("{}v2.0/", project.service_url("network")?))
 }
 
 /// Returns the labels of an instance, or `None` if it has no flavor, as upstream does.
-fn instance_labels(server: &Value) -> Option<MetaLabels> {
+fn openstack_instance_labels(server: &Value) -> Option<MetaLabels> {
     let flavor = &server["flavor"];
     let flavor = flavor["original_name"].as_str().or_else(|| flavor["id"].as_str())?;
 
@@ -239,7 +239,7 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
 }
 
 /// Fetches all pages of the OpenStack list at `url` and returns the items of their array `name`.
-async fn list_all_pages(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
+async fn fetch_paginated_openstack_list(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
     let mut items = Vec::new();
     let mut url = url.to_owned();
     loop {

@@ -67,8 +67,8 @@ pub struct Filter {
     pub values: Vec<String>,
 }
 
-/// The result of each query of a refresh, keyed by service or DNS name. A query that fails keeps
-/// its last targets without affecting the others.
+/// The targets that each request of a service discovery refresh found, keyed by Consul service or
+/// DNS name. A request that fails keeps its last targets without affecting the others.
 pub(crate) type TargetsByQuery = Vec<(String, Result<Vec<TargetGroup>, ApiError>)>;
 
 impl Kind {
@@ -103,7 +103,7 @@ impl Kind {
 
     /// Whether the mechanism adds credentials to its requests that are not part of the HTTP client
     /// settings.
-    fn adds_own_credentials(&self) -> bool {
+    fn discovery_mechanism_adds_own_credentials(&self) -> bool {
         matches!(
             self,
             Self::Azure(_)
@@ -119,7 +119,7 @@ impl Kind {
 
     /// Fetches the current targets, with one result per Consul service or DNS name, and a single
     /// result for the other mechanisms.
-    async fn fetch_targets_by_query(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
+    async fn fetch_discovered_target_groups(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
         let fetch: BoxFuture<'_, _> = match self {
             Self::Consul(kind) => return kind.fetch_targets_by_service(api).await,
             Self::Dns(kind) => return kind.fetch_targets_by_dns_name().await,
@@ -162,12 +162,13 @@ impl RefreshedSource {
         let refresh = config.refresh.max(Duration::from_millis(100));
         let config = Refreshed { refresh, ..config.clone() };
 
-        // Credentials that a mechanism adds itself must not follow a redirect to another server.
-        let follow_redirects = config.http.follow_redirects && !config.kind.adds_own_credentials();
+        // Do not follow redirects if the discovery mechanism adds its own credentials, which could
+        // otherwise leak to another server.
+        let follow_redirects = config.http.follow_redirects && !config.kind.discovery_mechanism_adds_own_credentials();
         let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
         if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
-            // These discovery mechanisms set `Authorization` themselves, so the HTTP client's
-            // credentials are dropped. The configuration lists those credentials as inactive.
+            // These discovery mechanisms set `Authorization` themselves, so the credentials in the
+            // HTTP client settings are dropped. The configuration reports them as having no effect.
             http.auth = http_client::Auth::None;
         }
 
@@ -181,18 +182,18 @@ impl RefreshedSource {
 
     /// Polls the mechanism and sends the targets whenever they differ from the previous result.
     /// Runs until it is cancelled.
-    pub(crate) async fn poll_and_send_targets(self, sender: &Sender) {
+    pub(crate) async fn poll_discovery_and_send_changed_targets(self, sender: &Sender) {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut previous: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
 
         loop {
             ticks.tick().await;
-            let results = match self.config.kind.fetch_targets_by_query(&self.api).await {
+            let results = match self.config.kind.fetch_discovered_target_groups(&self.api).await {
                 Ok(results) => results,
                 Err(error) => {
                     self.health.record_discovery_failure();
-                    self.report_failure_and_clear_credentials(&error).await;
+                    self.report_discovery_failure_and_clear_cached_credentials(&error).await;
                     continue;
                 }
             };
@@ -205,7 +206,7 @@ impl RefreshedSource {
                         current.insert(name, groups);
                     }
                     Err(error) => {
-                        self.report_failure_and_clear_credentials(&error).await;
+                        self.report_discovery_failure_and_clear_cached_credentials(&error).await;
                         let last = previous.as_ref().and_then(|previous| previous.get(&name));
                         current.extend(last.map(|groups| (name, groups.clone())));
                     }
@@ -219,7 +220,7 @@ impl RefreshedSource {
         }
     }
 
-    async fn report_failure_and_clear_credentials(&self, error: &ApiError) {
+    async fn report_discovery_failure_and_clear_cached_credentials(&self, error: &ApiError) {
         self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
         self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
@@ -234,21 +235,21 @@ pub(crate) mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU16, Ordering};
 
-    use http_client::test_server::{Server, ok_response, test_connection_context};
+    use http_client::test_server::{Server, http_200_response, test_connection_context};
     use tokio::sync::mpsc;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::Source;
     use crate::config::Discovery;
-    use crate::meta_labels::format_groups;
+    use crate::meta_labels::format_target_groups;
 
     /// Starts a mock server that serves `pages`, keyed by path and query, and responds with 404
     /// otherwise.
     pub(crate) async fn start_mock_service(pages: &'static [(&'static str, &'static str)]) -> Server {
         Server::start(|request| {
             let page = pages.iter().find(|(path, _)| *path == request.uri);
-            let mut page = ok_response("application/json", page.map_or("", |(_, body)| body));
+            let mut page = http_200_response("application/json", page.map_or("", |(_, body)| body));
             if !pages.iter().any(|(path, _)| *path == request.uri) {
                 *page.status_mut() = http::StatusCode::NOT_FOUND;
             }
@@ -261,23 +262,23 @@ pub(crate) mod tests {
     /// message.
     pub(crate) async fn discover_and_format_targets(kind: Kind) -> String {
         let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
-        match kind.fetch_targets_by_query(&api).await {
+        match kind.fetch_discovered_target_groups(&api).await {
             Err(error) => error.to_string(),
             Ok(results) => results
                 .into_iter()
                 .map(|(_, outcome)| {
-                    outcome.map_or_else(|error| format!("{error}\n"), |groups| format_groups(&groups))
+                    outcome.map_or_else(|error| format!("{error}\n"), |groups| format_target_groups(&groups))
                 })
                 .collect(),
         }
     }
 
     #[tokio::test]
-    async fn the_last_targets_are_kept_on_error_responses() {
+    async fn service_discovery_keeps_the_last_targets_on_error_responses() {
         let status = Arc::new(AtomicU16::new(200));
         let server_status = Arc::clone(&status);
         let server = Server::start(move |_| {
-            let mut response = ok_response(
+            let mut response = http_200_response(
                 "application/json",
                 r#"[{"ID": "1", "Names": ["/a"], "HostConfig": {"NetworkMode": "host"}}]"#,
             );
@@ -295,7 +296,7 @@ pub(crate) mod tests {
         let source = Source::new(&Discovery::Refreshed(Box::new(config)), &context);
         let (sender, mut updates) = mpsc::channel(1);
         let stop = CancellationToken::new();
-        let running = tokio::spawn(source.run(0, sender, stop.clone()));
+        let running = tokio::spawn(source.run_service_discovery(0, sender, stop.clone()));
         assert_eq!(updates.recv().await.unwrap().groups.len(), 0, "a container without a network is none");
 
         let label = MechanismLabel { mechanism: "docker" };

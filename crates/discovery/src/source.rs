@@ -71,7 +71,7 @@ impl Source {
 
     /// Runs the discovery source and sends its target groups, tagged with the index `source`, until
     /// `stop` is cancelled.
-    pub async fn run(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
+    pub async fn run_service_discovery(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
         let sender = Sender { source, updates };
         let work = async {
             match self.0 {
@@ -79,7 +79,7 @@ impl Source {
                 Kind::File(file) => file.run(&sender).await,
                 Kind::Http(http) => http.run(&sender).await,
                 Kind::Kubernetes(cluster) => cluster.watch_and_send_targets(&sender).await,
-                Kind::Refreshed(service) => service.poll_and_send_targets(&sender).await,
+                Kind::Refreshed(service) => service.poll_discovery_and_send_changed_targets(&sender).await,
             }
         };
 

@@ -12,7 +12,7 @@ const UPDATE_CHANNEL_CAPACITY: usize = 16;
 impl Context {
     /// Runs the service discovery sources in `discovery` until `stop` is cancelled, and publishes
     /// their combined target groups after every change. Must be called inside a Tokio runtime.
-    pub fn subscribe_to_targets(
+    pub fn subscribe_to_discovered_targets(
         &self,
         discovery: &[Discovery],
         stop: CancellationToken,
@@ -20,7 +20,7 @@ impl Context {
         let (updates, mut received) = mpsc::channel(UPDATE_CHANNEL_CAPACITY);
         for (index, source) in discovery.iter().enumerate() {
             let source = Source::new(source, self);
-            tokio::spawn(source.run(index, updates.clone(), stop.clone()));
+            tokio::spawn(source.run_service_discovery(index, updates.clone(), stop.clone()));
         }
 
         let (publisher, subscriber) = watch::channel(Vec::new());
@@ -45,11 +45,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn groups_of_all_sources_are_combined() {
+    async fn subscriber_receives_the_target_groups_of_all_discovery_sources() {
         let group = |target: &str| TargetGroup { targets: vec![target.to_owned()], ..TargetGroup::default() };
         let sources = ["a:1", "b:1"].map(|target| Discovery::Static(vec![group(target)]));
         let stop = CancellationToken::new();
-        let mut subscriber = Context::for_tests().subscribe_to_targets(&sources, stop.clone());
+        let mut subscriber = Context::for_tests().subscribe_to_discovered_targets(&sources, stop.clone());
         subscriber.wait_for(|groups| groups.len() == 2).await.unwrap();
         assert_eq!(*subscriber.borrow(), [group("a:1"), group("b:1")]);
         stop.cancel();

@@ -8,8 +8,8 @@ use model::NodeId;
 use replication::ConfigMismatches;
 use serde::{Deserialize, Serialize};
 
-/// The roles that are idle unless the configuration gives them work, each with a description of
-/// that work.
+/// The node roles that are idle unless the configuration gives them work, each with a description
+/// of that work, such as "scrape jobs".
 pub(super) const WORK_ROLES: [(&str, &str); 3] =
     [("scrape", "scrape jobs"), ("rule", "rule groups"), ("alert", "an Alertmanager configuration")];
 
@@ -29,8 +29,8 @@ pub(super) struct NodeSettings {
     /// The roles among [`WORK_ROLES`] for which the node has something configured, such as scrape
     /// jobs for `scrape`.
     pub(super) work: BTreeSet<String>,
-    /// The remaining settings that must be equal on all nodes, by name. A node publishes only the
-    /// settings that its roles use.
+    /// The node's other settings that must be equal on all nodes, by name. A node publishes only
+    /// the settings that its roles use.
     pub(super) values: BTreeMap<String, String>,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Member {
     pub(super) settings: NodeSettings,
 }
 
-/// The result of a settings comparison for one node.
+/// The result of comparing the nodes' settings to detect configuration drift, as seen by one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ComparisonResult {
     /// The mismatches to report in the cluster status.
@@ -66,12 +66,13 @@ pub(super) struct ComparisonResult {
     pub(super) may_alert: bool,
 }
 
-/// Compares the settings of `members`, which include `me`. Unless the list `is_complete`, no role
-/// is reported as unassigned, because a node that has published nothing may be doing the work.
+/// Compares the settings of the cluster's `members`, which include `me`. Unless the list
+/// `is_complete`, no role (such as `scrape`) is reported as lacking a node, because a node that has
+/// not published its settings may be performing it.
 ///
 /// Nodes that are down still count for the checks that protect data and notifications, because they
 /// return with the same settings. Drift is reported only for nodes that are up.
-pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: bool) -> ComparisonResult {
+pub(super) fn compare_node_settings_for_drift(me: &Member, members: &[Member], is_complete: bool) -> ComparisonResult {
     let up = || members.iter().filter(|member| member.is_up);
     let with_tenancy = members.iter().find(|member| member.settings.tenancy);
     let default_tenant = cluster_default_tenant(members).unwrap_or(&me.settings.default_tenant);
@@ -192,11 +193,11 @@ mod tests {
     use super::*;
 
     fn compare_settings_with_all_members(me: &Member, members: &[Member]) -> ComparisonResult {
-        compare_settings(me, members, true)
+        compare_node_settings_for_drift(me, members, true)
     }
 
     /// Returns nodes named `a`, `b`, … with all roles and no configured work.
-    fn test_members(count: u8) -> Vec<Member> {
+    fn test_cluster_members(count: u8) -> Vec<Member> {
         let member = |n: u8| Member {
             node: NodeId(n.into()),
             name: char::from(b'a' + n).to_string(),
@@ -211,7 +212,7 @@ mod tests {
         (0..count).map(member).collect()
     }
 
-    fn map_each_members_settings_comparison<T>(
+    fn extract_drift_result_for_each_node<T>(
         members: &[Member],
         extract: impl Fn(ComparisonResult) -> T,
     ) -> Vec<T> {
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn config_drift_of_a_node_is_reported_only_while_it_is_up() {
-        let mut members = test_members(4);
+        let mut members = test_cluster_members(4);
         assert_eq!(
             compare_settings_with_all_members(&members[0], &members),
             ComparisonResult { may_alert: true, ..ComparisonResult::default() }
@@ -245,57 +246,57 @@ mod tests {
 
     #[test]
     fn nodes_without_tenancy_reject_tenants_even_if_the_node_with_tenancy_is_down() {
-        let mut members = test_members(3);
+        let mut members = test_cluster_members(3);
         (members[0].settings.tenancy, members[0].is_up) = (true, false);
         assert_eq!(
-            map_each_members_settings_comparison(&members, |v| v.conflict.named.is_some()),
+            extract_drift_result_for_each_node(&members, |v| v.conflict.named.is_some()),
             [false, true, true]
         );
         assert_eq!(
-            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
+            extract_drift_result_for_each_node(&members, |v| v.conflict.default.is_some()),
             [false; 3]
         );
     }
 
     #[test]
     fn most_common_default_tenant_of_storage_nodes_wins_and_ties_go_to_the_older() {
-        let mut members = test_members(5);
+        let mut members = test_cluster_members(5);
         for member in &mut members[1..] {
             (member.settings.default_tenant, member.settings.default_tenant_since) = ("house".into(), 5);
             member.is_storage_node = member.name == "b";
         }
         assert_eq!(
-            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
+            extract_drift_result_for_each_node(&members, |v| v.conflict.default.is_some()),
             [false, true, true, true, true]
         );
 
         members[2].is_storage_node = true;
         assert_eq!(
-            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
+            extract_drift_result_for_each_node(&members, |v| v.conflict.default.is_some()),
             [true, false, false, false, false]
         );
     }
 
     #[test]
     fn only_nodes_with_the_configuration_may_hold_the_alerting_lease() {
-        let mut members = test_members(3);
+        let mut members = test_cluster_members(3);
         members[1].settings.work.insert("alert".into());
-        assert_eq!(map_each_members_settings_comparison(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(extract_drift_result_for_each_node(&members, |v| v.may_alert), [false, true, false]);
 
         members[1].is_up = false;
-        assert_eq!(map_each_members_settings_comparison(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(extract_drift_result_for_each_node(&members, |v| v.may_alert), [false, true, false]);
         assert_eq!(compare_settings_with_all_members(&members[0], &members).unassigned, ["alert"]);
     }
 
     #[test]
-    fn role_is_unassigned_unless_a_node_has_both_role_and_config() {
+    fn node_role_is_reported_unassigned_unless_one_node_has_both_role_and_config() {
         for (role, _) in WORK_ROLES {
-            let mut members = test_members(2);
+            let mut members = test_cluster_members(2);
             members[0].settings.work.insert(role.into());
             assert!(compare_settings_with_all_members(&members[1], &members).unassigned.is_empty());
 
             members[0].settings.roles.remove(role);
-            assert!(compare_settings(&members[1], &members, false).unassigned.is_empty());
+            assert!(compare_node_settings_for_drift(&members[1], &members, false).unassigned.is_empty());
             let verdict = compare_settings_with_all_members(&members[1], &members);
             assert_eq!(
                 (verdict.unassigned, verdict.findings.notes.len(), verdict.banners.len()),

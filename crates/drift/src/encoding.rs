@@ -38,9 +38,10 @@ pub(super) fn encode_alertmanager_config(
     )
 }
 
-/// Encodes the stream aggregation settings that the compared keys `rule-files` and
-/// `retention-rules` omit to stay compatible with earlier versions.
-pub(super) fn encode_aggregations(aggregations: &[Aggregation], default_tenant: &TenantId) -> String {
+/// Encodes stream aggregation settings, so that nodes can detect configuration drift in them. The
+/// drift checks `rule-files` and `retention-rules` omit these settings to stay compatible with
+/// earlier Isobar versions.
+pub(super) fn encode_stream_aggregations_for_drift_check(aggregations: &[Aggregation], default_tenant: &TenantId) -> String {
     let encode_entry = |entry: &Aggregation| {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
         format!("{tenant} {} {}\n", entry.output_settings_hash(), entry.settle)
@@ -49,9 +50,9 @@ pub(super) fn encode_aggregations(aggregations: &[Aggregation], default_tenant: 
     lines.into_iter().collect()
 }
 
-/// Returns the retention rules as earlier Isobar versions derive them from the configuration. They
-/// are only compared between nodes, never applied.
-pub(super) fn retention_rules_for_drift_check(
+/// Returns the retention rules as earlier Isobar versions derive them from the configuration. Nodes
+/// only compare them to detect configuration drift, and never apply them.
+pub(super) fn retention_rules_for_config_drift_check(
     loaded: &LoadedConfig,
     default_tenant: &TenantId,
 ) -> SelectorTable {
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn delta_modes_have_stable_names() {
+    fn otlp_delta_modes_have_stable_encoded_names() {
         let modes = [OtlpDeltaMode::Accumulate, OtlpDeltaMode::Native, OtlpDeltaMode::Reject];
         assert_eq!(modes.map(encode_delta_mode), ["accumulate", "native", "reject"]);
     }
@@ -118,7 +119,7 @@ isobar:
 "#,
         );
         assert_eq!(
-            retention_rules_for_drift_check(&loaded, &TenantId::anonymous()).fingerprint(),
+            retention_rules_for_config_drift_check(&loaded, &TenantId::anonymous()).fingerprint(),
             1_705_219_153_907_577_568
         );
     }
@@ -129,7 +130,7 @@ isobar:
             let text = format!(
                 "isobar: {{stream_aggregation: [{{match: m, interval: 1m, outputs: [total], {keys}}}]}}"
             );
-            encode_aggregations(&load_test_config(&text).isobar.aggregations, &TenantId::anonymous())
+            encode_stream_aggregations_for_drift_check(&load_test_config(&text).isobar.aggregations, &TenantId::anonymous())
         };
         assert_eq!(encode(""), "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n");
         for keys in ["settle: 15m", "max_initial_value: 1", "drop_input_labels: [a]"] {

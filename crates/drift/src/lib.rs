@@ -30,10 +30,10 @@ use ruler::Group;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use self::compare::{ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_settings};
+use self::compare::{ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_node_settings_for_drift};
 
-/// The name of a lease that every participating node applies for, so that the meta group records
-/// which of the nodes are up.
+/// The name of a lease whose holder does not matter: every node that compares its configuration
+/// with the others applies for it, so that the list of applicants shows which nodes are up.
 const LEASE_NAME: &str = "settings";
 const PREFIX: &str = "settings/";
 /// The interval at which this node compares its settings with those of the other nodes.
@@ -76,8 +76,8 @@ pub struct ConfigComparison {
     delta_mode: api::OtlpDeltaMode,
     external_url: String,
     local_settings: Mutex<NodeSettings>,
-    /// The last comparison: its result, the members that were compared, and whether every member
-    /// had published its settings.
+    /// The last comparison of the cluster members' configurations: its result, the members that
+    /// were compared, and whether every member had published its settings.
     last_comparison: Mutex<(ComparisonResult, Vec<Member>, bool)>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
@@ -88,12 +88,12 @@ pub struct ConfigComparison {
     unassigned: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
-fn settings_key(node: NodeId) -> Vec<u8> {
+fn meta_store_key_for_node_settings(node: NodeId) -> Vec<u8> {
     format!("{PREFIX}{:016x}", node.0).into_bytes()
 }
 
 /// Returns a short hash of a configuration. The text itself may contain secrets.
-fn config_digest(text: &str) -> String {
+fn short_hash_of_config_text(text: &str) -> String {
     format!("hash {:08x}", Labels::empty().with_label("text", text).hash128() as u32)
 }
 
@@ -102,7 +102,7 @@ fn config_digest(text: &str) -> String {
 pub fn rule_files_digest(groups: &[Group]) -> Option<String> {
     let digests: BTreeSet<u128> = groups.iter().map(Group::content_digest).collect();
     (!groups.is_empty())
-        .then(|| format!("{} groups, {}", groups.len(), config_digest(&format!("{digests:?}"))))
+        .then(|| format!("{} groups, {}", groups.len(), short_hash_of_config_text(&format!("{digests:?}"))))
 }
 
 /// Returns a digest of the Alertmanager configuration in `loaded` and of the files that match
@@ -121,7 +121,7 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
         .chain(templates)
         .map(|path| loaded.sources.read_file_cached(&path, config::read_text_file).unwrap_or_default())
         .collect();
-    Some(config_digest(&encoding::encode_alertmanager_config(
+    Some(short_hash_of_config_text(&encoding::encode_alertmanager_config(
         &texts,
         &loaded.alerting_parts,
         &loaded.isobar.alerting,
@@ -129,8 +129,9 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
 }
 
 impl ConfigComparison {
-    /// Creates the settings comparison without publishing anything yet. Tenancy conflicts are
-    /// reported to `readiness`, and web UI banners to `notifications`.
+    /// Creates the component that compares this node's configuration with those of the other nodes,
+    /// without publishing anything yet. Conflicting multi-tenancy settings are reported to
+    /// `readiness`, and web UI banners to `notifications`.
     pub fn new(
         replication: &Arc<Replication>,
         external_url: &str,
@@ -174,13 +175,13 @@ impl ConfigComparison {
     }
 
     /// Subscribes to whether this node may hold the alerting lease.
-    pub fn watch_alerting_eligibility(&self) -> watch::Receiver<bool> {
+    pub fn watch_alerting_lease_eligibility(&self) -> watch::Receiver<bool> {
         self.may_alert.subscribe()
     }
 
     /// Subscribes to whether this node must suspend scrapes and rule files, because its default
     /// tenant differs from the cluster's.
-    pub fn watch_suspended(&self) -> watch::Receiver<bool> {
+    pub fn watch_scrape_and_rule_suspension(&self) -> watch::Receiver<bool> {
         self.suspended.subscribe()
     }
 
@@ -189,13 +190,13 @@ impl ConfigComparison {
         self.rules_unassigned.subscribe()
     }
 
-    /// Publishes this node's tenancy settings. On return, this node and the nodes that responded
-    /// have applied each other's settings.
+    /// Publishes this node's multi-tenancy settings to the cluster. On return, this node and the
+    /// nodes that responded have checked each other's settings for conflicts.
     pub async fn publish_tenancy_settings_at_startup(self: &Arc<Self>) {
-        let previous = self.published_settings(self.node);
+        let previous = self.settings_published_by_node(self.node);
         if let Some(previous) = previous.clone() {
-            // Keep the previously published values until the configuration is loaded, so that a
-            // restart changes nothing.
+            // Until its configuration is loaded, this node keeps the settings that it published
+            // before the restart, so that the other nodes see no change.
             let mut local = self.local_settings.lock();
             (local.work, local.values) = (previous.work, previous.values);
             if local.default_tenant == previous.default_tenant {
@@ -203,9 +204,9 @@ impl ConfigComparison {
             }
         }
 
-        self.coordinator.register_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
-        // Applying for the lease only registers this node as a participant in the settings
-        // comparison; holding the lease has no effect.
+        self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
+        // Applying for the lease only announces that this node is up and compares its configuration
+        // with those of the other nodes; holding the lease has no effect.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
 
         // Once this node's settings are in the local replica of the meta group, so are all settings
@@ -253,12 +254,13 @@ impl ConfigComparison {
 
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention = Some(encoding::retention_rules_for_drift_check(loaded, default_tenant))
+        let retention = Some(encoding::retention_rules_for_config_drift_check(loaded, default_tenant))
             .filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
 
-        // Earlier versions expand SLOs to different rules and set no retention for them. They do
-        // not publish the SLO keys, so no drift is reported between them and this version.
+        // Earlier Isobar versions expand SLOs to different rules and set no retention for them.
+        // They do not publish the SLO-related settings, so a cluster of mixed versions reports no
+        // configuration drift for those.
         let has_slos = loaded.has_slos();
         let groups = summary.rule_files.unwrap_or_else(none);
         let aggregations = &loaded.isobar.aggregations;
@@ -269,7 +271,7 @@ impl ConfigComparison {
             (
                 "external-url",
                 rule || alert,
-                url.map_or_else(none, |url| if url.contains('@') { config_digest(url) } else { url.clone() }),
+                url.map_or_else(none, |url| if url.contains('@') { short_hash_of_config_text(url) } else { url.clone() }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
             (
@@ -281,7 +283,7 @@ impl ConfigComparison {
             (
                 "tenant-limits",
                 true,
-                limits.map_or_else(none, |limits| config_digest(&limits.drift_comparison_text())),
+                limits.map_or_else(none, |limits| short_hash_of_config_text(&limits.format_for_config_drift_detection())),
             ),
             ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
             ("rule-files", rule && !has_slos, groups.clone()),
@@ -290,7 +292,7 @@ impl ConfigComparison {
             (
                 "stream-aggregation",
                 rule && !aggregations.is_empty() || store && expires_inputs,
-                config_digest(&encoding::encode_aggregations(aggregations, default_tenant)),
+                short_hash_of_config_text(&encoding::encode_stream_aggregations_for_drift_check(aggregations, default_tenant)),
             ),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
@@ -329,8 +331,8 @@ impl ConfigComparison {
             }
         };
 
-        // Settings are compared in a separate loop, because publishing them blocks while there is
-        // no quorum.
+        // The nodes' settings are compared in a different loop from the one that publishes this
+        // node's, because publishing blocks while there is no quorum.
         let comparing = async {
             loop {
                 update();
@@ -344,8 +346,8 @@ impl ConfigComparison {
         }
     }
 
-    fn published_settings(&self, node: NodeId) -> Option<NodeSettings> {
-        serde_json::from_slice(&self.coordinator.get(&settings_key(node)).ok()??).ok()
+    fn settings_published_by_node(&self, node: NodeId) -> Option<NodeSettings> {
+        serde_json::from_slice(&self.coordinator.get(&meta_store_key_for_node_settings(node)).ok()??).ok()
     }
 
     /// Returns `true` if the local replica of the meta group has this node's current settings.
@@ -353,8 +355,8 @@ impl ConfigComparison {
     async fn publish_settings_if_changed(&self) -> Result<bool, Failure> {
         let encoded = serde_json::to_vec(&*self.local_settings.lock())
             .map_err(|error| Failure::internal(error.to_string()))?;
-        let key = settings_key(self.node);
-        let before = self.coordinator.get(&settings_key(self.node))?;
+        let key = meta_store_key_for_node_settings(self.node);
+        let before = self.coordinator.get(&meta_store_key_for_node_settings(self.node))?;
         if before.as_ref() == Some(&encoded) {
             return Ok(true);
         }
@@ -366,16 +368,16 @@ impl ConfigComparison {
 
     /// Returns the members that have published their settings; nodes of older versions publish
     /// none. Returns `None` while this node is stopping.
-    fn members_with_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
+    fn members_with_published_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
         let records: BTreeMap<Vec<u8>, Vec<u8>> =
-            self.coordinator.scan_prefix(PREFIX.as_bytes()).ok()?.into_iter().collect();
+            self.coordinator.list_entries_with_key_prefix(PREFIX.as_bytes()).ok()?.into_iter().collect();
         let up = self.participants.borrow().clone();
 
         let member = |(node, name): (NodeId, String)| {
             let is_me = node == self.node;
             let settings = match is_me {
                 true => self.local_settings.lock().clone(),
-                false => serde_json::from_slice(records.get(&settings_key(node))?).ok()?,
+                false => serde_json::from_slice(records.get(&meta_store_key_for_node_settings(node))?).ok()?,
             };
             let is_up = is_me || up.iter().any(|participant| participant.node == node);
             Some(Member { node, name, is_storage_node: replication.is_storage_node(node), is_up, settings })
@@ -383,19 +385,19 @@ impl ConfigComparison {
         Some(replication.member_names().into_iter().filter_map(member).collect())
     }
 
-    /// Compares the settings of all members. If the result has changed, updates the banners,
-    /// metrics, rejected requests and subscribers.
+    /// Compares the published settings of all cluster members. If the result has changed, updates
+    /// the web UI banners, the metrics, which requests this node rejects, and the watch channels.
     fn refresh_settings_comparison(&self) {
         let Some(replication) = self.replication.upgrade() else { return };
         let mut last = self.last_comparison.lock();
-        let Some(members) = self.members_with_settings(&replication) else { return };
+        let Some(members) = self.members_with_published_settings(&replication) else { return };
         let is_complete = members.len() == replication.member_names().len();
         if (&members, is_complete) == (&last.1, last.2) {
             return;
         }
 
         let Some(me) = members.iter().find(|member| member.node == self.node) else { return };
-        let verdict = compare_settings(me, &members, is_complete);
+        let verdict = compare_node_settings_for_drift(me, &members, is_complete);
         let now = self.clock.now_ms();
         for resolved in last.0.banners.difference(&verdict.banners) {
             tracing::info!("resolved: {resolved}");
@@ -458,7 +460,7 @@ impl Responder for SettingsResponder {
                 .ok_or_else(|| Failure::unavailable("the node is stopping", COMPARE_INTERVAL))?;
 
             let replicated = async {
-                while comparison.published_settings(NodeId(node)).as_ref() != Some(&settings) {
+                while comparison.settings_published_by_node(NodeId(node)).as_ref() != Some(&settings) {
                     sleep(COMPARE_INTERVAL / 25).await;
                 }
             };

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use model::Failure;
-use model::number::format_float_g as general;
+use model::number::format_float_in_go_g_format as general;
 use model::time::format_rfc3339;
 use promql::ast::Span;
-use promql::quote::quote;
+use promql::quote::quote_go_string;
 
 use crate::encoding::{Reader, Writer};
 
@@ -276,8 +276,8 @@ impl Operation {
     }
 }
 
-fn append_metric_name(text: &str, name: &str) -> String {
-    if name.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", quote(name)) }
+fn append_metric_name_to_annotation(text: &str, name: &str) -> String {
+    if name.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", quote_go_string(name)) }
 }
 
 /// One method for each of Prometheus's annotations.
@@ -314,13 +314,13 @@ impl Annotations {
     }
 
     pub(crate) fn add_bad_bucket_label_warning(&mut self, name: &str, label: &str, span: Span) {
-        let text = format!("bucket label \"le\" is missing or has a malformed value of {}", quote(label));
-        self.add_warning_annotation(&append_metric_name(&text, name), span);
+        let text = format!("bucket label \"le\" is missing or has a malformed value of {}", quote_go_string(label));
+        self.add_warning_annotation(&append_metric_name_to_annotation(&text, name), span);
     }
 
     pub(crate) fn add_mixed_floats_histograms_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("encountered a mix of histograms and floats for metric name {}", quote(name)),
+            &format!("encountered a mix of histograms and floats for metric name {}", quote_go_string(name)),
             span,
         );
     }
@@ -331,21 +331,21 @@ impl Annotations {
 
     pub(crate) fn add_mixed_classic_native_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &append_metric_name("vector contains a mix of classic and native histograms", name),
+            &append_metric_name_to_annotation("vector contains a mix of classic and native histograms", name),
             span,
         );
     }
 
     pub(crate) fn add_histogram_not_counter_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("this native histogram metric is not a counter: {}", quote(name)),
+            &format!("this native histogram metric is not a counter: {}", quote_go_string(name)),
             span,
         );
     }
 
     pub(crate) fn add_histogram_not_gauge_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("this native histogram metric is not a gauge: {}", quote(name)),
+            &format!("this native histogram metric is not a gauge: {}", quote_go_string(name)),
             span,
         );
     }
@@ -353,7 +353,7 @@ impl Annotations {
     pub(crate) fn add_mixed_bucket_schemas_warning(&mut self, name: &str, span: Span) {
         let text =
             "vector contains a mix of histograms with exponential and custom buckets schemas for metric name";
-        self.add_warning_annotation(&format!("{text} {}", quote(name)), span);
+        self.add_warning_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
     pub(crate) fn add_incompatible_buckets_warning(&mut self, operator: &str, span: Span) {
@@ -381,7 +381,7 @@ impl Annotations {
         let text = "PromQL warning: sample has start time that overlaps with previous sample timestamp";
         self.insert(Annotation {
             kind: AnnotationKind::Warning,
-            text: format!("{text} for metric {}", quote(name)),
+            text: format!("{text} for metric {}", quote_go_string(name)),
             span: (span.start, span.end),
             detail: Detail::Occurrences(1),
         });
@@ -389,12 +389,12 @@ impl Annotations {
 
     pub(crate) fn add_possible_non_counter_info(&mut self, name: &str, span: Span) {
         let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
-        self.add_info_annotation(&format!("{text} {}", quote(name)), span);
+        self.add_info_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
     pub(crate) fn add_non_counter_type_label_info(&mut self, name: &str, kind: &str, span: Span) {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
-        self.add_info_annotation(&format!("{text}, got {}: {}", quote(kind), quote(name)), span);
+        self.add_info_annotation(&format!("{text}, got {}: {}", quote_go_string(kind), quote_go_string(name)), span);
     }
 
     pub(crate) fn add_forced_monotonicity_info(
@@ -408,7 +408,7 @@ impl Annotations {
                     (see https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile)";
         self.insert(Annotation {
             kind: AnnotationKind::Info,
-            text: append_metric_name(text, name),
+            text: append_metric_name_to_annotation(text, name),
             span: (span.start, span.end),
             detail: Detail::ForcedMonotonicity {
                 samples: 1,
@@ -432,19 +432,19 @@ impl Annotations {
 
     pub(crate) fn add_histogram_ignored_in_range_info(&mut self, name: &str, span: Span) {
         let text = "ignored histograms in a range containing both floats and histograms for metric name";
-        self.add_info_annotation(&format!("{text} {}", quote(name)), span);
+        self.add_info_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
     pub(crate) fn add_quantile_nan_result_info(&mut self, name: &str, span: Span) {
         self.add_info_annotation(
-            &append_metric_name("input to histogram_quantile has NaN observations, result is NaN", name),
+            &append_metric_name_to_annotation("input to histogram_quantile has NaN observations, result is NaN", name),
             span,
         );
     }
 
     pub(crate) fn add_quantile_nan_skew_info(&mut self, name: &str, span: Span) {
         self.add_info_annotation(
-            &append_metric_name(
+            &append_metric_name_to_annotation(
                 "input to histogram_quantile has NaN observations, result is skewed higher",
                 name,
             ),
@@ -454,7 +454,7 @@ impl Annotations {
 
     pub(crate) fn add_fraction_nans_info(&mut self, name: &str, span: Span) {
         let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
-        self.add_info_annotation(&append_metric_name(text, name), span);
+        self.add_info_annotation(&append_metric_name_to_annotation(text, name), span);
     }
 
     pub(crate) fn add_mismatched_custom_buckets_info(&mut self, operation: Operation, span: Span) {

@@ -13,7 +13,7 @@ pub(crate) const ABSENT: f64 = f64::from_bits(STALE_NAN_BITS);
 
 /// Whether `value` is the [`ABSENT`] marker.
 #[inline(always)]
-pub(crate) fn is_absent(value: f64) -> bool {
+pub(crate) fn is_missing_value_marker(value: f64) -> bool {
     value.to_bits() == STALE_NAN_BITS
 }
 
@@ -63,12 +63,12 @@ impl Column {
             return Some(Cell::Histogram(Arc::clone(histogram)));
         }
         let value = self.floats[step];
-        (!is_absent(value)).then_some(Cell::Float(value))
+        (!is_missing_value_marker(value)).then_some(Cell::Float(value))
     }
 
     /// Whether the column has a float or histogram at `step`.
     pub(crate) fn has_value(&self, step: usize) -> bool {
-        !is_absent(self.floats[step]) || self.histogram_at(step).is_some()
+        !is_missing_value_marker(self.floats[step]) || self.histogram_at(step).is_some()
     }
 
     /// Sets the column's float or histogram value at `step`.
@@ -98,7 +98,7 @@ impl Column {
 
     /// Whether no step has a value.
     pub(crate) fn is_empty(&self) -> bool {
-        self.floats.iter().all(|v| is_absent(*v)) && self.histograms.iter().all(Option::is_none)
+        self.floats.iter().all(|v| is_missing_value_marker(*v)) && self.histograms.iter().all(Option::is_none)
     }
 
     /// Returns the first step that has a value.
@@ -152,7 +152,7 @@ impl Charge {
     }
 
     /// Takes over the memory reservation of `other`, if both belong to the same query budget.
-    pub(crate) fn merge(&mut self, mut other: Self) {
+    pub(crate) fn absorb_memory_reservation(&mut self, mut other: Self) {
         if Arc::ptr_eq(&self.budget, &other.budget) {
             self.bytes += std::mem::take(&mut other.bytes);
         }
@@ -178,9 +178,10 @@ impl Columns {
         Self { list: Vec::new(), charge: Charge::new(budget) }
     }
 
-    /// Returns the columns. Their memory stays charged until the query ends, to cover the result
-    /// that replaces them.
-    pub(crate) fn into_charged_columns(mut self) -> Vec<Column> {
+    /// Returns the columns (the values of each series at every query step). Their memory stays
+    /// charged to the query's budget until the query ends, to cover the query result that is built
+    /// from them.
+    pub(crate) fn into_vec_keeping_memory_reserved(mut self) -> Vec<Column> {
         self.charge.bytes = 0;
         self.list
     }
@@ -189,7 +190,7 @@ impl Columns {
     pub(crate) fn append(&mut self, other: Self) {
         let Self { mut list, charge } = other;
         self.list.append(&mut list);
-        self.charge.merge(charge);
+        self.charge.absorb_memory_reservation(charge);
     }
 
     /// Appends a column. Fails if the memory budget is exhausted.

@@ -11,7 +11,7 @@ use model::histogram::{ResetHint, Span};
 use model::varint::{self, VarintError};
 use model::{Code, Failure, Histogram, Labels};
 
-use crate::column::{ABSENT, is_absent};
+use crate::column::{ABSENT, is_missing_value_marker};
 
 /// Creates the error for a corrupt encoding of a query fragment or partial result, detected at the
 /// byte `offset`.
@@ -31,7 +31,7 @@ impl Writer {
     }
 
     pub(crate) fn write_varint(&mut self, value: u64) {
-        varint::push(&mut self.bytes, value);
+        varint::push_varint(&mut self.bytes, value);
     }
 
     pub(crate) fn write_signed_varint(&mut self, value: i64) {
@@ -132,7 +132,7 @@ fn is_small_integer(value: f64) -> bool {
 fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
     let first = values[0];
     let repeats = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
-    if is_absent(first) {
+    if is_missing_value_marker(first) {
         return (RunKind::Absent, repeats);
     }
     if repeats >= 3 || repeats == values.len() && !is_small_integer(first) {
@@ -146,7 +146,7 @@ fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
     let is_integer = is_small_integer(first);
     let mut len = 1;
     while len < values.len()
-        && !is_absent(values[len])
+        && !is_missing_value_marker(values[len])
         && is_small_integer(values[len]) == is_integer
         && !starts_equal_run(len)
     {
@@ -202,7 +202,7 @@ impl<'b> Reader<'b> {
     }
 
     pub(crate) fn read_varint(&mut self) -> Result<u64, Failure> {
-        let (value, len) = varint::read(&self.bytes[self.position..]).map_err(|error| {
+        let (value, len) = varint::read_varint(&self.bytes[self.position..]).map_err(|error| {
             self.corruption_error(match error {
                 VarintError::Truncated => "truncated",
                 VarintError::Overflow => "an integer of more than 64 bits",
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_and_repeated_values_encode_compactly() {
+    fn integral_and_repeated_floats_encode_compactly() {
         let mut writer = Writer::default();
         writer.write_floats(&[5.0; 1000]);
         assert_eq!(writer.bytes.len(), 10);

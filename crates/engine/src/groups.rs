@@ -1,5 +1,6 @@
-//! The accumulators of an aggregation's groups. They accept columns in any order, merge with those
-//! of other shards or nodes, and yield the result at the end.
+//! The accumulators of the groups of a PromQL aggregation. They accept series (as columns, with one
+//! value per step) in any order, merge with those of other shards or nodes, and yield the result at
+//! the end.
 //!
 //! Everything that could depend on the order or distribution of the series (rounding, histogram
 //! layouts, mixes of floats and histograms) is decided at the end, over all series. Not here: which
@@ -16,13 +17,14 @@ use promql::ast::{AggregateOp, Span};
 
 use crate::EvalError;
 use crate::annotations::{Annotations, Operation};
-use crate::column::{ABSENT, Charge, Column, is_absent};
+use crate::column::{ABSENT, Charge, Column, is_missing_value_marker};
 use crate::histogram::{ExactHistogram, compact_histogram};
 use crate::moments::Moments;
 use crate::quantile::quantile_of_values;
 use crate::sum::ExactSums;
 
-/// The float accumulator of a group, with one entry per step.
+/// The accumulator for the float samples of one PromQL aggregation group, with one entry per query
+/// step.
 #[derive(Debug)]
 pub(crate) enum State {
     /// For `sum` and `avg`: the exact sums and the number of floats.
@@ -70,30 +72,30 @@ impl State {
     fn accumulate_float_values(&mut self, op: AggregateOp, floats: &[f64]) {
         match self {
             Self::Sum { sums, count } => {
-                sums.add_column(floats);
-                count_present_values(count, floats);
+                sums.add_one_value_per_step(floats);
+                count_present_values_per_step(count, floats);
             }
             Self::Extreme(best) => {
                 for (best, value) in best.iter_mut().zip(floats) {
-                    *best = min_or_max(op, *best, *value);
+                    *best = update_min_or_max_aggregate(op, *best, *value);
                 }
             }
-            Self::Count(count) => count_present_values(count, floats),
+            Self::Count(count) => count_present_values_per_step(count, floats),
             Self::Moments(moments) => moments.add_series_values(floats),
             Self::Values(values) => {
-                for (values, value) in values.iter_mut().zip(floats).filter(|(_, v)| !is_absent(**v)) {
+                for (values, value) in values.iter_mut().zip(floats).filter(|(_, v)| !is_missing_value_marker(**v)) {
                     values.push(*value);
                 }
             }
         }
     }
 
-    /// Adds values that another query engine has already aggregated. `members` is the number of
-    /// series behind the value at each step.
+    /// Adds to an aggregation group the values that another query engine has already aggregated.
+    /// `members` is the number of series that were aggregated into the value at each step.
     pub(crate) fn add_preaggregated_values(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
         let count = match self {
             Self::Sum { sums, count } => {
-                sums.add_column(floats);
+                sums.add_one_value_per_step(floats);
                 count
             }
             Self::Count(count) => count,
@@ -119,7 +121,7 @@ impl State {
                 add_counts(count, &n);
             }
             (Self::Extreme(best), Self::Extreme(more)) => {
-                best.iter_mut().zip(more).for_each(|(best, value)| *best = min_or_max(op, *best, value));
+                best.iter_mut().zip(more).for_each(|(best, value)| *best = update_min_or_max_aggregate(op, *best, value));
             }
             (Self::Count(count), Self::Count(n)) => add_counts(count, &n),
             (Self::Moments(moments), Self::Moments(more)) => moments.merge(&more),
@@ -136,7 +138,7 @@ impl State {
 /// Returns the smaller of two values for `min`, or the larger for `max`, independent of their
 /// order. Numbers replace NaN, any value replaces an absent one, and −0 is less than 0.
 #[inline(always)]
-fn min_or_max(op: AggregateOp, best: f64, value: f64) -> f64 {
+fn update_min_or_max_aggregate(op: AggregateOp, best: f64, value: f64) -> f64 {
     let better = if op == AggregateOp::Min {
         value < best || (value == best && value.is_sign_negative())
     } else {
@@ -144,26 +146,26 @@ fn min_or_max(op: AggregateOp, best: f64, value: f64) -> f64 {
     };
     if better || (best.is_nan() && !value.is_nan()) {
         value
-    } else if is_absent(best) && !is_absent(value) {
+    } else if is_missing_value_marker(best) && !is_missing_value_marker(value) {
         f64::NAN
     } else {
         best
     }
 }
 
-fn count_present_values(count: &mut [u32], floats: &[f64]) {
+fn count_present_values_per_step(count: &mut [u32], floats: &[f64]) {
     for (count, value) in count.iter_mut().zip(floats) {
-        *count += u32::from(!is_absent(*value));
+        *count += u32::from(!is_missing_value_marker(*value));
     }
 }
 
-/// The accumulated state of one group.
+/// The accumulated state of one group of a PromQL aggregation.
 #[derive(Debug)]
 pub(crate) struct Accumulator {
     pub(crate) labels: Labels,
     pub(crate) drop_name: bool,
     pub(crate) state: State,
-    /// The histogram sums, for the steps that have histograms.
+    /// The sum of the aggregation group's native histograms, for each query step that has any.
     pub(crate) histograms: BTreeMap<usize, ExactHistogram>,
     /// The smallest metric name among the series with exponential buckets, and among those with
     /// custom buckets.
@@ -190,7 +192,7 @@ impl Accumulator {
     }
 }
 
-/// The groups of an aggregation.
+/// The groups of a PromQL aggregation, each with its accumulator.
 #[derive(Debug)]
 pub(crate) struct Groups {
     pub(crate) op: AggregateOp,
@@ -207,7 +209,7 @@ pub(crate) struct AggregationSite {
 }
 
 impl Groups {
-    /// Creates an empty set of groups.
+    /// Creates the state of an aggregation with the operator `op` that has no groups yet.
     pub(crate) fn new(op: AggregateOp, steps: usize, budget: &Arc<QueryBudget>) -> Self {
         Self {
             op,
@@ -239,8 +241,9 @@ impl Groups {
         Ok(&mut self.accumulators[index])
     }
 
-    /// Adds `column`, whose metric name is `name`, to the group with the encoded labels `key`. Adds
-    /// an annotation if the operator ignores the column's histograms.
+    /// Adds the series `column` (one value per step), whose metric name is `name`, to the
+    /// aggregation group with the encoded labels `key`. Adds an annotation if the operator ignores
+    /// the series' histograms.
     pub(crate) fn add_series_to_aggregation_group(
         &mut self,
         key: &[u8],
@@ -328,7 +331,7 @@ impl Groups {
     /// Converts each group to a result column. The conversion is lazy, because a column can be
     /// larger than its group. `quantiles` has the φ of each step for `quantile`. Adds the
     /// annotations that depend on all series.
-    pub(crate) fn into_columns(
+    pub(crate) fn into_aggregation_result_series(
         self,
         quantiles: &[f64],
         site: AggregationSite,
@@ -385,13 +388,15 @@ fn compute_aggregation_group_result(
             annotations.add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
         }
         if sum.mixes_exponential_and_custom_buckets() {
-            // The annotation names the metric that would cause the conflict if series were added in
-            // name order: the later of the first exponential and the first custom histogram.
+            // The warning about mixed exponential and custom buckets must not depend on the order
+            // of the series. So it names the metric at which the conflict would arise if series
+            // were added in name order: the later of the first exponential and the first custom
+            // histogram.
             let name = names.iter().flatten().max().map_or("", String::as_str);
             annotations.add_mixed_bucket_schemas_warning(name, site.span);
         }
 
-        if !is_absent(column.floats[step]) {
+        if !is_missing_value_marker(column.floats[step]) {
             annotations.add_mixed_types_in_aggregation_warning(site.span);
             column.floats[step] = ABSENT;
             continue;

@@ -29,7 +29,7 @@ pub fn add_or_subtract_histograms(
 
 /// Whether there is a counter reset between the histograms `previous` and `h`, judged only by their
 /// counts and bucket layouts. The counter reset hint of `h` is ignored.
-pub fn is_reset_ignoring_hint(h: &Histogram, previous: &Histogram) -> bool {
+pub fn is_histogram_counter_reset_ignoring_hint(h: &Histogram, previous: &Histogram) -> bool {
     let mut h = h.clone();
     h.reset_hint = model::histogram::ResetHint::Unknown;
     histogram::is_counter_reset(&h, previous)

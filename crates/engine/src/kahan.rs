@@ -2,14 +2,14 @@
 //!
 //! Not here: sums across series, which do not depend on order (`sum.rs`).
 
-use crate::sum::two_sum;
+use crate::sum::add_with_rounding_error;
 
 /// Adds `inc` to the compensated sum `(sum, c)`, using Neumaier's variant of Kahan summation. The
 /// rounding error is computed without branching on the larger operand; it is exact, so the result
 /// is the same.
 #[inline(always)]
 pub(crate) fn compensated_add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
-    let (t, error) = two_sum(sum, inc);
+    let (t, error) = add_with_rounding_error(sum, inc);
     (t, if t.is_infinite() { 0.0 } else { c + error })
 }
 

@@ -2,7 +2,7 @@
 //! paths.
 
 use model::Labels;
-use promql::quote::push_quoted;
+use promql::quote::push_go_quoted_string;
 
 /// Formats labels as `{a="1", b="2"}`. Names that are not valid legacy label names are quoted too.
 pub(crate) fn format_labels(labels: &Labels) -> String {
@@ -16,10 +16,10 @@ pub(crate) fn format_labels(labels: &Labels) -> String {
         if is_legacy_name {
             out.push_str(name);
         } else {
-            push_quoted(&mut out, name);
+            push_go_quoted_string(&mut out, name);
         }
         out.push('=');
-        push_quoted(&mut out, value);
+        push_go_quoted_string(&mut out, value);
     }
     out.push('}');
     out
@@ -43,15 +43,15 @@ impl<'a> Iterator for RawPairs<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let start = self.rest;
-        let (name, rest) = split_length_prefixed(start)?;
-        let (value, rest) = split_length_prefixed(rest)?;
+        let (name, rest) = split_off_length_prefixed_bytes(start)?;
+        let (value, rest) = split_off_length_prefixed_bytes(rest)?;
         self.rest = rest;
         Some((name, value, &start[..start.len() - rest.len()]))
     }
 }
 
 #[inline]
-fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_off_length_prefixed_bytes(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut len = 0usize;
     let mut position = 0;
     loop {

@@ -7,7 +7,7 @@
 //! series and the rest over their results, with bit-identical output.
 //!
 //! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are
-//! [`evaluate`] and [`distribute`].
+//! [`evaluate_promql_query`] and [`distribute`].
 //!
 //! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
 //! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
@@ -125,7 +125,7 @@ pub struct EvalResult {
 /// # Errors
 /// [`EvalError`] if the expression cannot be evaluated on this data (with Prometheus's message) or
 /// is not supported yet, if the source fails, or if the budget stops the query.
-pub fn evaluate(
+pub fn evaluate_promql_query(
     expr: &Expr,
     grid: StepGrid,
     source: &dyn SeriesSource,
@@ -133,7 +133,7 @@ pub fn evaluate(
 ) -> Result<EvalResult, EvalError> {
     let plan = lower::lower_query_to_plan(expr, grid, ctx)?;
     let annotations = RefCell::new(Annotations::default());
-    let remote_results = distribute::no_remote_results();
+    let remote_results = distribute::empty_pushdown_results();
     let select_options = eval::SelectOptions::default();
     let value = eval::evaluate_with_retry_on_type_or_unit_labels(&annotations, |type_labels| {
         eval::Evaluator {

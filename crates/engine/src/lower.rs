@@ -50,7 +50,8 @@ struct Lowering {
     subquery_step: i64,
 }
 
-/// Whether a node has the same value at every step, and whether it is worth evaluating only once.
+/// Whether a subexpression has the same value at every query step, and whether it is worth
+/// evaluating only once.
 #[derive(Clone, Copy)]
 struct Invariance {
     invariant: bool,
@@ -62,14 +63,16 @@ struct Invariance {
 #[derive(Clone, Copy, Default)]
 struct ExprPosition {
     depth: usize,
-    /// Whether the node is inside a function that needs only the counts and sums of histograms.
+    /// Whether the subexpression is inside a function that needs only the counts and sums of
+    /// histograms.
     in_stats_function: bool,
-    /// Whether the node is inside an operation that needs complete histograms.
+    /// Whether the subexpression is inside an operation that needs the buckets of histograms.
     needs_buckets: bool,
 }
 
 impl ExprPosition {
-    /// Given this context of an expression of `kind`, returns the context of its subexpressions.
+    /// Returns the nesting depth and the required histogram data for the operands of an expression
+    /// of `kind`, given those of the expression itself.
     fn child_expression_context(self, kind: &ExprKind) -> Self {
         let mut position = Self { depth: self.depth + 1, ..self };
         match kind {

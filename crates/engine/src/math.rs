@@ -39,12 +39,12 @@ pub(crate) fn atanh(x: f64) -> f64 {
 }
 
 /// `x^y`, where `1^NaN` and `(−1)^±Inf` are 1 as in C and Go.
-pub(crate) fn pow(x: f64, y: f64) -> f64 {
+pub(crate) fn pow_like_go(x: f64, y: f64) -> f64 {
     x.powf(y)
 }
 
 /// Returns the larger value, like Go's `math.Max`: NaN if one is NaN, unless the other is +Inf.
-pub(crate) fn max(x: f64, y: f64) -> f64 {
+pub(crate) fn max_like_go(x: f64, y: f64) -> f64 {
     if x == f64::INFINITY || y == f64::INFINITY {
         return f64::INFINITY;
     }
@@ -58,7 +58,7 @@ pub(crate) fn max(x: f64, y: f64) -> f64 {
 }
 
 /// Returns the smaller value, like Go's `math.Min`: NaN if one is NaN, unless the other is −Inf.
-pub(crate) fn min(x: f64, y: f64) -> f64 {
+pub(crate) fn min_like_go(x: f64, y: f64) -> f64 {
     if x == f64::NEG_INFINITY || y == f64::NEG_INFINITY {
         return f64::NEG_INFINITY;
     }
@@ -72,7 +72,7 @@ pub(crate) fn min(x: f64, y: f64) -> f64 {
 }
 
 /// Returns −1 or 1 with the sign of `x`. Zeros and NaN are returned unchanged.
-pub(crate) fn sign(x: f64) -> f64 {
+pub(crate) fn signum_preserving_zero_and_nan(x: f64) -> f64 {
     if x < 0.0 {
         -1.0
     } else if x > 0.0 {

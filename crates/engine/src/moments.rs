@@ -6,9 +6,9 @@
 
 use model::Failure;
 
-use crate::column::is_absent;
+use crate::column::is_missing_value_marker;
 use crate::encoding::{Reader, Writer};
-use crate::sum::{ExactSum, ExactSums, scale_by_power_of_two, two_product};
+use crate::sum::{ExactSum, ExactSums, scale_by_power_of_two, multiply_with_rounding_error};
 
 /// The squares of values of at least this magnitude (2^300) are summed separately.
 const LARGE_THRESHOLD: f64 = f64::from_bits((1023 + 300) << 52);
@@ -43,8 +43,8 @@ impl Moments {
 
     /// Adds the values of one series, one per query step, to the variance accumulator.
     pub(crate) fn add_series_values(&mut self, floats: &[f64]) {
-        self.sums.add_column(floats);
-        for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
+        self.sums.add_one_value_per_step(floats);
+        for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v)) {
             self.count[step] += 1;
             // Infinities and NaN need no square: they are already in the sum of the values, which
             // makes the variance NaN.
@@ -97,7 +97,7 @@ impl Moments {
 
         let mut total = ExactSum::default();
         let mut add_product = |a: f64, b: f64| {
-            let (product, error) = two_product(a, b);
+            let (product, error) = multiply_with_rounding_error(a, b);
             total.add(product);
             total.add(error);
         };
@@ -125,7 +125,7 @@ impl Moments {
     }
 
     /// Encodes the sums and the sums of squares. The counts are not encoded.
-    pub(crate) fn write(&self, writer: &mut Writer) {
+    pub(crate) fn encode_sums_and_squares(&self, writer: &mut Writer) {
         let steps = || (0..self.count.len()).filter(|step| self.count[*step] > 0);
         steps().for_each(|step| self.sums.exact_sum_at_step(step).write(writer));
         for step in steps() {
@@ -137,9 +137,9 @@ impl Moments {
         }
     }
 
-    /// Decodes the output of [`Moments::write`]. `count` has the number of values at each step,
+    /// Decodes the output of [`Moments::encode_sums_and_squares`]. `count` has the number of values at each step,
     /// which that output does not include.
-    pub(crate) fn read(count: Vec<u32>, reader: &mut Reader<'_>) -> Result<Self, Failure> {
+    pub(crate) fn decode_sums_and_squares(count: Vec<u32>, reader: &mut Reader<'_>) -> Result<Self, Failure> {
         let mut moments = Self { count, ..Self::new(0) };
         moments.sums = ExactSums::new(moments.count.len());
         moments.squares = ExactSums::new(moments.count.len());
@@ -159,7 +159,7 @@ impl Moments {
 }
 
 fn add_square_to_exact_sum(sums: &mut ExactSums, step: usize, value: f64) {
-    let (square, error) = two_product(value, value);
+    let (square, error) = multiply_with_rounding_error(value, value);
     sums.add(step, square);
     sums.add(step, error);
 }
@@ -196,7 +196,7 @@ mod tests {
         }
 
         #[test]
-        fn merged_partitions_are_bit_identical(
+        fn variance_merged_from_partitions_is_bit_identical_to_unsplit_variance(
             values in prop::collection::vec(prop::sample::select(vec![1.0, -3.5, 1e80, 3e90, -7e120, 1e200, 1e308, 1e-200]), 1..12),
             cut in 0usize..12,
         ) {
@@ -205,9 +205,9 @@ mod tests {
                 let mut moments = Moments::new(1);
                 part.iter().for_each(|value| moments.add_series_values(&[*value]));
                 let mut writer = Writer::default();
-                moments.write(&mut writer);
+                moments.encode_sums_and_squares(&mut writer);
                 let mut reader = Reader::new(&writer.bytes);
-                merged.merge(&Moments::read(moments.value_counts_per_step().to_vec(), &mut reader).unwrap());
+                merged.merge(&Moments::decode_sums_and_squares(moments.value_counts_per_step().to_vec(), &mut reader).unwrap());
                 reader.ensure_no_trailing_bytes().unwrap();
             }
             prop_assert_eq!(merged.variance(0).unwrap().to_bits(), variance_of(&values).to_bits());
@@ -216,7 +216,7 @@ mod tests {
 
     /// Compares the variance of very large and non-finite values with the results of Prometheus.
     #[test]
-    fn large_values_and_infinities_match_prometheus() {
+    fn variance_of_large_and_infinite_values_matches_prometheus() {
         for (values, expected) in [
             (&[f64::MAX, f64::MAX, f64::MAX][..], 0.0),
             (&[1e200], 0.0),

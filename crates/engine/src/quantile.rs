@@ -3,7 +3,7 @@
 
 use model::Histogram;
 
-use crate::histogram::{Bucket, all_buckets, bucket_fraction_below};
+use crate::histogram::{Bucket, histogram_buckets_in_ascending_order, fraction_of_bucket_below_value};
 
 /// The relative difference between the counts of neighbouring classic buckets below which it is
 /// treated as a rounding error.
@@ -204,7 +204,7 @@ pub(crate) fn native_histogram_quantile(q: f64, h: &Histogram) -> (f64, NanEffec
     }
 
     let custom = h.has_custom_buckets();
-    let mut buckets = all_buckets(h);
+    let mut buckets = histogram_buckets_in_ascending_order(h);
     let forward = h.sum.is_nan() || q < 0.5;
     let rank = if forward { q * h.count } else { (1.0 - q) * h.count };
     if !forward {
@@ -294,7 +294,7 @@ pub(crate) fn native_histogram_fraction(lower: f64, upper: f64, h: &Histogram) -
     let mut rank = 0.0;
     let mut low: Option<f64> = None;
     let mut high: Option<f64> = None;
-    let buckets = all_buckets(h);
+    let buckets = histogram_buckets_in_ascending_order(h);
     let mut rest = buckets.iter();
     for bucket in rest.by_ref() {
         let mut b = *bucket;
@@ -311,10 +311,10 @@ pub(crate) fn native_histogram_fraction(lower: f64, upper: f64, h: &Histogram) -
                 if b.lower == f64::NEG_INFINITY {
                     b.count
                 } else {
-                    rank + b.count * bucket_fraction_below(&b, value, true)
+                    rank + b.count * fraction_of_bucket_below_value(&b, value, true)
                 }
             } else {
-                rank + b.count * bucket_fraction_below(&b, value, false)
+                rank + b.count * fraction_of_bucket_below_value(&b, value, false)
             }
         };
 

@@ -51,12 +51,12 @@ mod tests {
     use promql::{ParseOptions, parse};
 
     use super::*;
-    use crate::{EvalContext, evaluate};
+    use crate::{EvalContext, evaluate_promql_query};
 
     /// The counts match Prometheus's `IncrementSamplesAtStep` and `IncrementSamplesReadAtStep`
     /// (3.16, `promql/engine.go`).
     #[test]
-    fn samples_are_counted_by_step() {
+    fn query_stats_count_samples_per_evaluation_step() {
         let mut source = MemorySource::new();
         let labels = |name: &str, extra: &[(&str, &str)]| {
             let base = [("__name__", name), ("job", "j"), ("instance", "i")];
@@ -77,7 +77,7 @@ mod tests {
             );
             let counts = Arc::new(StepCounts::new(grid));
             ctx.step_counts = Some(Arc::clone(&counts));
-            evaluate(&expr, grid, &source, &ctx).unwrap();
+            evaluate_promql_query(&expr, grid, &source, &ctx).unwrap();
             assert_eq!(counts.sample_counts_by_step(), expected, "{query}");
         };
 

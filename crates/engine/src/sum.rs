@@ -7,7 +7,7 @@
 
 use model::Failure;
 
-use crate::column::is_absent;
+use crate::column::is_missing_value_marker;
 use crate::encoding::{Reader, Writer};
 
 /// The number of 64-bit words (limbs) in the two's complement fixed-point number that holds an
@@ -142,7 +142,7 @@ impl WideSum {
             let low = high - 52;
             let mut mantissa = extract_64_bits(&limbs, low) & ((1 << 53) - 1);
             let round_bit = extract_64_bits(&limbs, low - 1) & 1 == 1;
-            let sticky = has_set_bit_below(&limbs, low - 1);
+            let sticky = has_set_bit_below_position(&limbs, low - 1);
             if round_bit && (sticky || mantissa & 1 == 1) {
                 mantissa += 1;
             }
@@ -161,7 +161,7 @@ fn extract_64_bits(limbs: &[u64; LIMBS], position: usize) -> u64 {
 }
 
 /// Whether any bit below bit `position` is set.
-fn has_set_bit_below(limbs: &[u64; LIMBS], position: usize) -> bool {
+fn has_set_bit_below_position(limbs: &[u64; LIMBS], position: usize) -> bool {
     limbs[..position / 64].iter().any(|l| *l != 0)
         || limbs[position / 64] & ((1u64 << (position % 64)) - 1) != 0
 }
@@ -202,10 +202,10 @@ impl ExactSums {
     }
 
     /// Adds the values of `column`, one per step, skipping absent ones.
-    pub(crate) fn add_column(&mut self, column: &[f64]) {
+    pub(crate) fn add_one_value_per_step(&mut self, column: &[f64]) {
         const BLOCK: usize = 32;
         if let [value] = column {
-            if !is_absent(*value) {
+            if !is_missing_value_marker(*value) {
                 self.add(0, *value);
             }
             return;
@@ -219,9 +219,9 @@ impl ExactSums {
             let mut lows = [0.0; BLOCK];
             let mut fits = true;
             for i in 0..values.len() {
-                let value = if is_absent(values[i]) { 0.0 } else { values[i] };
-                let (sum, error) = two_sum(high[i], value);
-                let (new_low, spill) = two_sum(low[i], error);
+                let value = if is_missing_value_marker(values[i]) { 0.0 } else { values[i] };
+                let (sum, error) = add_with_rounding_error(high[i], value);
+                let (new_low, spill) = add_with_rounding_error(low[i], error);
                 (sums[i], lows[i]) = (sum, new_low);
                 // An infinite value makes the rounding error NaN, so it too counts as not fitting
                 // into the accumulator's two floats.
@@ -233,7 +233,7 @@ impl ExactSums {
                 low.copy_from_slice(&lows[..values.len()]);
             } else {
                 for (i, value) in values.iter().enumerate() {
-                    if !is_absent(*value) {
+                    if !is_missing_value_marker(*value) {
                         self.add(start + i, *value);
                     }
                 }
@@ -244,8 +244,8 @@ impl ExactSums {
     /// Adds `value` at `step`. It may be any float except the absence marker.
     #[inline]
     pub(crate) fn add(&mut self, step: usize, value: f64) {
-        let (sum, error) = two_sum(self.high[step], value);
-        let (low, spill) = two_sum(self.low[step], error);
+        let (sum, error) = add_with_rounding_error(self.high[step], value);
+        let (low, spill) = add_with_rounding_error(self.low[step], error);
         if spill == 0.0 && sum.is_finite() {
             (self.high[step], self.low[step]) = (sum, low);
         } else {
@@ -267,20 +267,20 @@ impl ExactSums {
 
     /// Returns the sum at `step`, rounded once.
     pub(crate) fn rounded_sum(&self, step: usize) -> f64 {
-        self.scaled_sum(step, 0)
+        self.sum_divided_by_power_of_two(step, 0)
     }
 
     /// Returns the sum at `step` divided by `count`. The sum is rounded once, even if it exceeds
     /// the largest float.
     pub(crate) fn mean(&self, step: usize, count: f64) -> f64 {
-        let sum = self.scaled_sum(step, 0);
+        let sum = self.sum_divided_by_power_of_two(step, 0);
         if sum.is_finite() {
             return sum / count;
         }
-        scale_by_power_of_two(self.scaled_sum(step, 64) / count, 64)
+        scale_by_power_of_two(self.sum_divided_by_power_of_two(step, 64) / count, 64)
     }
 
-    fn scaled_sum(&self, step: usize, scale_bits: i32) -> f64 {
+    fn sum_divided_by_power_of_two(&self, step: usize, scale_bits: i32) -> f64 {
         match self.wide.get(step).and_then(Option::as_ref) {
             None => scale_by_power_of_two(self.high[step] + self.low[step], -scale_bits),
             Some(wide) => {
@@ -316,7 +316,7 @@ impl ExactSums {
         let high = self.high[step];
         let low = self.low[step];
         let Some(wide) = self.wide.get(step).and_then(Option::as_ref) else {
-            let (first, second) = two_sum(high, low);
+            let (first, second) = add_with_rounding_error(high, low);
             return [
                 scale_by_power_of_two(first, -scale_bits),
                 scale_by_power_of_two(second, -scale_bits),
@@ -351,8 +351,8 @@ pub(crate) struct ExactSum {
     wide: Option<Box<WideSum>>,
 }
 
-/// The tags of the encodings of an exact sum. The shortest one that fits is used, so that equal
-/// sums have equal encodings.
+/// The tag bytes that identify how an exact sum is encoded. The shortest encoding that can
+/// represent a sum is used, so that equal sums have equal encodings.
 mod form {
     pub(super) const ZERO: u8 = 0;
     pub(super) const ONE_FLOAT: u8 = 1;
@@ -365,7 +365,7 @@ mod form {
 }
 
 impl ExactSum {
-    /// Creates a sum of a single value.
+    /// Creates an exact sum that contains only `value`.
     pub(crate) fn from_value(value: f64) -> Self {
         let mut exact = Self::default();
         exact.add(value);
@@ -375,8 +375,8 @@ impl ExactSum {
     /// Adds `value` without rounding.
     #[inline]
     pub(crate) fn add(&mut self, value: f64) {
-        let (sum, error) = two_sum(self.high, value);
-        let (low, spill) = two_sum(self.low, error);
+        let (sum, error) = add_with_rounding_error(self.high, value);
+        let (low, spill) = add_with_rounding_error(self.low, error);
         if spill == 0.0 && sum.is_finite() {
             (self.high, self.low) = (sum, low);
         } else {
@@ -402,29 +402,29 @@ impl ExactSum {
         total
     }
 
-    fn scaled_sum(&self, scale_bits: i32) -> f64 {
+    fn sum_divided_by_power_of_two(&self, scale_bits: i32) -> f64 {
         match self.wide {
             None => scale_by_power_of_two(self.high + self.low, -scale_bits),
             Some(_) => self.to_wide_sum().scale_and_round_to_f64(scale_bits),
         }
     }
 
-    /// Returns the sum, rounded once.
+    /// Returns the exact sum rounded to the nearest float.
     pub(crate) fn rounded_sum(&self) -> f64 {
-        self.scaled_sum(0)
+        self.sum_divided_by_power_of_two(0)
     }
 
     /// Returns the sum divided by `count`. The sum is rounded once, even if it exceeds the largest
     /// float.
     pub(crate) fn mean(&self, count: f64) -> f64 {
         let sum = self.rounded_sum();
-        if sum.is_finite() { sum / count } else { scale_by_power_of_two(self.scaled_sum(64) / count, 64) }
+        if sum.is_finite() { sum / count } else { scale_by_power_of_two(self.sum_divided_by_power_of_two(64) / count, 64) }
     }
 
     /// Encodes the sum. Equal sums have equal encodings.
     pub(crate) fn write(&self, writer: &mut Writer) {
         let (first, second) = match &self.wide {
-            None => two_sum(self.high, self.low),
+            None => add_with_rounding_error(self.high, self.low),
             Some(_) => {
                 let mut rest = self.to_wide_sum();
                 let first = rest.scale_and_round_to_f64(0);
@@ -520,7 +520,7 @@ impl WideSum {
 
 /// Returns the rounded `a + b` and its rounding error, which is exact unless the sum overflows.
 #[inline(always)]
-pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
+pub(crate) fn add_with_rounding_error(a: f64, b: f64) -> (f64, f64) {
     let sum = a + b;
     let bb = sum - a;
     (sum, (a - (sum - bb)) + (b - bb))
@@ -529,7 +529,7 @@ pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
 /// Returns the rounded `a · b` and its rounding error, which is exact unless the product underflows
 /// or overflows.
 #[inline]
-pub(crate) fn two_product(a: f64, b: f64) -> (f64, f64) {
+pub(crate) fn multiply_with_rounding_error(a: f64, b: f64) -> (f64, f64) {
     let product = a * b;
     (product, a.mul_add(b, -product))
 }
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn sum_handles_distant_magnitudes_overflow_and_infinities() {
+    fn exact_sum_handles_distant_magnitudes_overflow_and_infinities() {
         assert_eq!(exact_sum(&[1e100, 1.0, -1e100]), 1.0);
         assert_eq!(exact_sum(&[1e300, 1e-300, 1.0, -1e300, -1.0]), 1e-300);
         assert_eq!(exact_sum(&[f64::MAX, f64::MAX, -f64::MAX]), f64::MAX);
@@ -586,11 +586,11 @@ mod tests {
         }
 
         #[test]
-        fn adding_columns_equals_adding_single_values(columns in prop::collection::vec(prop::collection::vec(any_float(), 70), 1..6)) {
+        fn exact_sums_are_equal_whether_steps_are_added_in_bulk_or_singly(columns in prop::collection::vec(prop::collection::vec(any_float(), 70), 1..6)) {
             let mut a = ExactSums::new(70);
             let mut b = ExactSums::new(70);
             for column in &columns {
-                a.add_column(column);
+                a.add_one_value_per_step(column);
                 column.iter().enumerate().for_each(|(step, v)| b.add(step, *v));
             }
             for step in 0..70 {
@@ -638,7 +638,7 @@ mod tests {
         }
 
         #[test]
-        fn small_integers_are_exact(values in prop::collection::vec(-1_000_000i64..1_000_000, 0..100)) {
+        fn sum_of_small_fixed_point_values_is_exact(values in prop::collection::vec(-1_000_000i64..1_000_000, 0..100)) {
             let floats: Vec<f64> = values.iter().map(|v| *v as f64 / 64.0).collect();
             prop_assert_eq!(exact_sum(&floats), values.iter().sum::<i64>() as f64 / 64.0);
         }

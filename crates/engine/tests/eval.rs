@@ -6,7 +6,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use engine::{EvalContext, EvalError, Features, SampleValue, Value, evaluate};
+use engine::{EvalContext, EvalError, Features, SampleValue, Value, evaluate_promql_query};
 use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, QueryLimits};
 use model::{Histogram, StepGrid, TenantId};
@@ -51,7 +51,7 @@ fn format_histogram(h: &Histogram) -> String {
 }
 
 /// Formats a value with one line per series: the labels, then `time:value` pairs.
-fn format_value(value: &Value) -> String {
+fn format_query_result(value: &Value) -> String {
     let mut out = String::new();
     match value {
         Value::Scalar(p) => writeln!(out, "{}", p.value).unwrap(),
@@ -82,22 +82,22 @@ fn format_value(value: &Value) -> String {
     out
 }
 
-fn run_query(
+fn parse_and_evaluate_promql(
     source: &MemorySource,
     query: &str,
     grid: StepGrid,
     ctx: &EvalContext,
 ) -> Result<Value, EvalError> {
     let expr = parse(query, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{query}: {e}"));
-    evaluate(&expr, grid, source, ctx).map(|result| result.value)
+    evaluate_promql_query(&expr, grid, source, ctx).map(|result| result.value)
 }
 
 /// Asserts the result or error of an instant query at minute `minutes`. Metric names are dropped
 /// immediately rather than delayed, which is Prometheus's default.
 fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
     let grid = StepGrid::for_instant_query(minutes * 60_000);
-    let actual = match run_query(&load_series(lines), query, grid, &eval_context(grid, true)) {
-        Ok(value) => format_value(&value),
+    let actual = match parse_and_evaluate_promql(&load_series(lines), query, grid, &eval_context(grid, true)) {
+        Ok(value) => format_query_result(&value),
         Err(error) => format!("error: {error}\n"),
     };
     let expected: String = expected.lines().map(|l| format!("{}\n", l.trim())).collect();
@@ -151,12 +151,12 @@ fn delayed_name_removal_keeps_names_readable_until_the_end() {
     let query = "sum by (__name__) (abs({x=\"1\"}))";
     // With delayed removal the metric name is available for grouping. It is still dropped at the
     // end, so the two groups collide.
-    let error = run_query(&source, query, grid, &ctx).unwrap_err();
+    let error = parse_and_evaluate_promql(&source, query, grid, &ctx).unwrap_err();
     assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset");
 
     let query = "label_replace(abs({x=\"1\"}), \"y\", \"$1\", \"__name__\", \"(.*)\")";
     assert_eq!(
-        format_value(&run_query(&source, query, grid, &ctx).unwrap()),
+        format_query_result(&parse_and_evaluate_promql(&source, query, grid, &ctx).unwrap()),
         "{\"x\": \"1\", \"y\": \"a\"} 5\n{\"x\": \"1\", \"y\": \"b\"} 10\n"
     );
 }
@@ -177,7 +177,7 @@ fn queries_return_each_result_type() {
     assert_instant_query(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
 
     let range = StepGrid::for_range_query(0, 60_000, 60_000);
-    let error = run_query(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false)).unwrap_err();
+    let error = parse_and_evaluate_promql(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false)).unwrap_err();
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
 
@@ -199,15 +199,15 @@ fn series_that_differ_only_in_type_are_merged() {
         for query in
             ["rate(a_total[5m])", "sum(rate(a_total[5m]))", "count(-a_total)", "sum by (x) (abs(a_total))"]
         {
-            let error = run_query(&load_series(&overlapping), query, grid, &ctx).unwrap_err();
+            let error = parse_and_evaluate_promql(&load_series(&overlapping), query, grid, &ctx).unwrap_err();
             assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset", "{query}");
         }
 
         let range = StepGrid::for_range_query(0, 600_000, 60_000);
         let ctx = EvalContext { features: ctx.features, ..eval_context(range, false) };
         let merged =
-            run_query(&load_series(&consecutive), "count(increase(a_total[2m]))", range, &ctx).unwrap();
-        assert_eq!(format_value(&merged), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
+            parse_and_evaluate_promql(&load_series(&consecutive), "count(increase(a_total[2m]))", range, &ctx).unwrap();
+        assert_eq!(format_query_result(&merged), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
     }
 }
 
@@ -216,11 +216,11 @@ fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
     let source = load_series(TWO_NAMES);
     let grid = StepGrid::for_range_query(0, 600_000, 1000);
     let small = EvalContext { budget: QueryBudget::new(1000), ..eval_context(grid, false) };
-    let error = run_query(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
+    let error = parse_and_evaluate_promql(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
     assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::TooMany), "{error}");
 
     let too_many_steps = "count_over_time(a[100y:1ms])";
-    let error = run_query(
+    let error = parse_and_evaluate_promql(
         &source,
         too_many_steps,
         StepGrid::for_instant_query(0),
@@ -231,20 +231,20 @@ fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
 
     let ctx = eval_context(grid, false);
     ctx.budget.cancel();
-    let error = run_query(&source, "a", grid, &ctx).unwrap_err();
+    let error = parse_and_evaluate_promql(&source, "a", grid, &ctx).unwrap_err();
     assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::Cancelled), "{error}");
 
     let ctx = eval_context(grid, false);
-    run_query(&source, "sum(rate(a[5m])) / count(b)", grid, &ctx).unwrap();
+    parse_and_evaluate_promql(&source, "sum(rate(a[5m])) / count(b)", grid, &ctx).unwrap();
     assert!(ctx.budget.peak_bytes() > 0);
 }
 
 #[test]
-fn work_on_one_series_or_group_can_be_cancelled_midway() {
+fn query_can_be_cancelled_while_evaluating_one_series_or_aggregation_group() {
     thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_with_yield_hook(QueryLimits::from_memory_limit(0), None, cancel_query_if_multiple_series));
-    // Cancels the query from inside the loop over one series or aggregation group. In these
-    // queries, only that loop reports two or more series' worth of work to the query budget at
-    // once.
+    // This hook cancels the query while it is inside the loop over one series or aggregation group.
+    // It recognizes that loop by the amount of work reported to the query budget: in these queries,
+    // nothing else reports more than one series' worth at once.
     fn cancel_query_if_multiple_series(series: usize) {
         if series > 1 {
             BUDGET.with(|budget| budget.cancel());
@@ -268,7 +268,7 @@ fn work_on_one_series_or_group_can_be_cancelled_midway() {
             let source = load_series(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
             let grid = StepGrid::for_range_query(600_000, 1_200_000, 1000);
             let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..eval_context(grid, false) };
-            run_query(&source, text, grid, &ctx).err()
+            parse_and_evaluate_promql(&source, text, grid, &ctx).err()
         });
         let error = query_thread.join().unwrap();
         assert!(matches!(&error, Some(EvalError::Source(f)) if f.code == model::Code::Cancelled), "{text}");
@@ -338,7 +338,7 @@ const QUERIES: &[&str] = &[
 ];
 
 /// Generates series of random samples with gaps, decreases, NaN, infinities and staleness markers.
-fn arbitrary_series() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
+fn arbitrary_series_samples() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
     let sample = (0u8..12, 1i64..90, (0i64..8).prop_map(|v| v as f64 / 2.0));
     prop::collection::vec(prop::collection::vec(sample, 0..25), 1..5)
 }
@@ -396,7 +396,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
     fn range_query_equals_instant_queries_at_each_step(
-        series in arbitrary_series(),
+        series in arbitrary_series_samples(),
         query in prop::sample::select(QUERIES),
         start in 0i64..900,
         step in 1i64..200,
@@ -407,11 +407,11 @@ proptest! {
         let features = Features { delayed_name_removal: delayed, ..Features::default() };
         let ctx = EvalContext { features, ..eval_context(grid, false) };
 
-        let range = run_query(&source, query, grid, &ctx);
+        let range = parse_and_evaluate_promql(&source, query, grid, &ctx);
         let steps: Vec<_> = (0..grid.count).map(|index| {
             let grid = StepGrid::for_instant_query(grid.time_at_step(index));
             let ctx = EvalContext { features, ..eval_context(grid, true) };
-            run_query(&source, query, grid, &ctx)
+            parse_and_evaluate_promql(&source, query, grid, &ctx)
         }).collect();
 
         match range {

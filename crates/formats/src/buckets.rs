@@ -17,7 +17,7 @@ pub const MAX_SCHEMA: i8 = 8;
 /// Builds spans and counts from `buckets`, which must be sorted by index. Buckets with the same
 /// index are summed, and empty buckets are omitted where that saves space. Returns `None` if an
 /// index does not fit in 32 bits.
-pub(crate) fn build_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Option<(Vec<Span>, Vec<f64>)> {
+pub(crate) fn build_histogram_bucket_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Option<(Vec<Span>, Vec<f64>)> {
     let mut spans: Vec<Span> = Vec::new();
     let mut counts: Vec<f64> = Vec::new();
     let mut next_index = 0i64;
@@ -49,7 +49,7 @@ pub(crate) fn build_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Opti
 
 /// Returns the (index, count) pairs of the positive or the negative buckets of a histogram. Counts
 /// that no span covers are ignored.
-pub(crate) fn indexed_buckets<'a>(
+pub(crate) fn iter_bucket_indexes_and_counts<'a>(
     spans: &'a [Span],
     counts: &'a [f64],
 ) -> impl Iterator<Item = (i64, f64)> + 'a {
@@ -64,16 +64,16 @@ pub(crate) fn indexed_buckets<'a>(
 
 /// Reduces the resolution of an exponential `histogram` to `schema` by merging buckets. Does
 /// nothing if the histogram is already coarse enough or has custom buckets.
-pub fn reduce_resolution(histogram: &mut Histogram, schema: i8) {
+pub fn reduce_histogram_resolution(histogram: &mut Histogram, schema: i8) {
     if histogram.has_custom_buckets() || histogram.schema <= schema {
         return;
     }
 
     let shift = (i32::from(histogram.schema) - i32::from(schema)).min(63) as u32;
     let reduce = |spans: &mut Vec<Span>, counts: &mut Vec<f64>| {
-        let merged = indexed_buckets(spans, counts).map(|(index, count)| (((index - 1) >> shift) + 1, count));
+        let merged = iter_bucket_indexes_and_counts(spans, counts).map(|(index, count)| (((index - 1) >> shift) + 1, count));
         // Merging buckets moves their indexes towards 0, so the indexes still fit in 32 bits.
-        if let Some((new_spans, new_counts)) = build_spans(merged) {
+        if let Some((new_spans, new_counts)) = build_histogram_bucket_spans(merged) {
             (*spans, *counts) = (new_spans, new_counts);
         }
     };
@@ -85,19 +85,19 @@ pub fn reduce_resolution(histogram: &mut Histogram, schema: i8) {
 
 /// Reduces the resolution of `histogram` until it has at most `limit` buckets. Returns `false` if
 /// that is impossible because no schema is coarse enough or the buckets are custom.
-pub fn reduce_to_bucket_limit(histogram: &mut Histogram, limit: usize) -> bool {
+pub fn reduce_histogram_to_bucket_limit(histogram: &mut Histogram, limit: usize) -> bool {
     while histogram.positive_buckets.len() + histogram.negative_buckets.len() > limit {
         if histogram.has_custom_buckets() || histogram.schema <= MIN_SCHEMA {
             return false;
         }
-        reduce_resolution(histogram, histogram.schema - 1);
+        reduce_histogram_resolution(histogram, histogram.schema - 1);
     }
     true
 }
 
 /// Returns the finest schema whose bucket growth factor is at least `factor`. A factor of up to 1
 /// selects the finest schema.
-pub fn schema_for_growth_factor(factor: f64) -> i8 {
+pub fn histogram_schema_for_growth_factor(factor: f64) -> i8 {
     let factor = if factor > 1.0 { factor } else { 1.00271 };
     let schema = (-factor.log2().log2()).floor();
     schema.clamp(f64::from(MIN_SCHEMA), f64::from(MAX_SCHEMA)) as i8
@@ -163,7 +163,7 @@ impl ClassicBuckets {
             previous = *count;
             (index as i64, bucket_count)
         });
-        let (positive_spans, positive_buckets) = build_spans(non_cumulative)?;
+        let (positive_spans, positive_buckets) = build_histogram_bucket_spans(non_cumulative)?;
 
         let boundaries: Vec<f64> = self.buckets.iter().map(|(b, _)| *b).filter(|b| b.is_finite()).collect();
         if boundaries.len() + 1 != self.buckets.len() {
@@ -190,14 +190,14 @@ mod tests {
     use super::*;
 
     fn format_buckets(histogram: &Histogram) -> String {
-        let pairs = indexed_buckets(&histogram.positive_spans, &histogram.positive_buckets)
+        let pairs = iter_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
             .filter(|(_, count)| *count != 0.0)
             .map(|(index, count)| format!("{index}:{count}"));
         pairs.collect::<Vec<_>>().join(" ")
     }
 
     fn histogram_with_buckets(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
-        let (positive_spans, positive_buckets) = build_spans(buckets.iter().copied()).unwrap();
+        let (positive_spans, positive_buckets) = build_histogram_bucket_spans(buckets.iter().copied()).unwrap();
         Histogram { schema, positive_spans, positive_buckets, ..Histogram::default() }
     }
 
@@ -206,30 +206,30 @@ mod tests {
         let histogram = histogram_with_buckets(0, &[(-3, 1.0), (-2, 0.0), (0, 2.0), (10, 3.0), (10, 4.0)]);
         assert_eq!(histogram.positive_spans, [Span { offset: -3, length: 4 }, Span { offset: 9, length: 1 }]);
         assert_eq!(histogram.positive_buckets, [1.0, 0.0, 0.0, 2.0, 7.0]);
-        assert!(build_spans([(i64::from(i32::MAX) + 5, 1.0)]).is_none());
-        assert_eq!(build_spans([]), Some((vec![], vec![])));
+        assert!(build_histogram_bucket_spans([(i64::from(i32::MAX) + 5, 1.0)]).is_none());
+        assert_eq!(build_histogram_bucket_spans([]), Some((vec![], vec![])));
     }
 
     #[test]
     fn reducing_resolution_merges_buckets() {
         let mut histogram = histogram_with_buckets(2, &[(-3, 1.0), (0, 2.0), (1, 4.0), (4, 8.0), (5, 16.0)]);
-        reduce_resolution(&mut histogram, 0);
+        reduce_histogram_resolution(&mut histogram, 0);
         assert_eq!((histogram.schema, format_buckets(&histogram).as_str()), (0, "0:3 1:12 2:16"));
-        reduce_resolution(&mut histogram, 3);
+        reduce_histogram_resolution(&mut histogram, 3);
         assert_eq!(histogram.schema, 0);
 
         let mut histogram = histogram_with_buckets(8, &(1..=1000).map(|i| (i, 1.0)).collect::<Vec<_>>());
-        assert!(reduce_to_bucket_limit(&mut histogram, 10));
+        assert!(reduce_histogram_to_bucket_limit(&mut histogram, 10));
         assert_eq!(histogram.positive_buckets.iter().sum::<f64>(), 1000.0);
         assert!(histogram.positive_buckets.len() <= 10 && histogram.schema == 1, "{}", histogram.schema);
-        assert!(!reduce_to_bucket_limit(&mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]), 1));
+        assert!(!reduce_histogram_to_bucket_limit(&mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]), 1));
     }
 
     #[test]
-    fn schema_follows_from_growth_factor() {
+    fn histogram_schema_is_derived_from_bucket_growth_factor() {
         for (factor, schema) in [(0.0, 8), (1.0, 8), (1.1, 2), (1.5, 0), (2.0, 0), (65536.0, -4), (1e300, -4)]
         {
-            assert_eq!(schema_for_growth_factor(factor), schema, "{factor}");
+            assert_eq!(histogram_schema_for_growth_factor(factor), schema, "{factor}");
         }
     }
 
@@ -267,11 +267,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn spans_round_trip(pairs in proptest::collection::btree_map(-1000i64..1000, 1u32..9, 0..40)) {
+        fn histogram_buckets_round_trip_through_spans(pairs in proptest::collection::btree_map(-1000i64..1000, 1u32..9, 0..40)) {
             let pairs: Vec<(i64, f64)> = pairs.into_iter().map(|(i, c)| (i, f64::from(c))).collect();
-            let (spans, counts) = build_spans(pairs.iter().copied()).unwrap();
+            let (spans, counts) = build_histogram_bucket_spans(pairs.iter().copied()).unwrap();
             prop_assert_eq!(spans.iter().map(|s| s.length as usize).sum::<usize>(), counts.len());
-            let round_tripped: Vec<_> = indexed_buckets(&spans, &counts).filter(|(_, count)| *count != 0.0).collect();
+            let round_tripped: Vec<_> = iter_bucket_indexes_and_counts(&spans, &counts).filter(|(_, count)| *count != 0.0).collect();
             prop_assert_eq!(round_tripped, pairs);
         }
     }

@@ -71,11 +71,11 @@ pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
 
     let (_, format, range) = best.or(open_metrics).unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
     // Only an explicitly requested escaping scheme is used. Scrapers repeat it in each media range.
-    let escaping = parse_escaping(range).or_else(|| parse_escaping(accept)).unwrap_or_default();
+    let escaping = parse_name_escaping_from_accept_header(range).or_else(|| parse_name_escaping_from_accept_header(accept)).unwrap_or_default();
     NegotiatedFormat { format, escaping }
 }
 
-fn parse_escaping(range: &str) -> Option<NameEscaping> {
+fn parse_name_escaping_from_accept_header(range: &str) -> Option<NameEscaping> {
     let scheme = range.split([';', ',']).find_map(|part| part.trim().strip_prefix("escaping="))?;
     match scheme.trim_matches('"') {
         "allow-utf-8" => Some(NameEscaping::AllowUtf8),
@@ -107,8 +107,9 @@ pub struct Exposition {
     metrics: WireWriter,
 }
 
-/// The type of an exposed family. As upstream, a metric whose series differ in type is written as
-/// several families, although that bends the format's rules.
+/// The type of a metric family in the federation output. As in Prometheus, a metric whose series
+/// differ in type is written as several families, although the exposition format does not strictly
+/// allow that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FamilyType {
     Untyped = 3,
@@ -156,9 +157,9 @@ impl Exposition {
         timestamp: i64,
     ) {
         let escaping = self.negotiated.escaping;
-        let name = escape_name(name, escaping, true);
+        let name = escape_metric_or_label_name(name, escaping, true);
         let labels: Vec<(String, &str)> =
-            labels.map(|(label, text)| (escape_name(label, escaping, false), text)).collect();
+            labels.map(|(label, text)| (escape_metric_or_label_name(label, escaping, false), text)).collect();
         let kind = match value {
             Value::Float(_) => FamilyType::Untyped,
             Value::Histogram(histogram) if histogram.reset_hint == ResetHint::Gauge => {
@@ -168,7 +169,7 @@ impl Exposition {
         };
 
         if self.negotiated.format == ExpositionFormat::Protobuf {
-            self.begin_family(&name, kind);
+            self.begin_metric_family(&name, kind);
             self.metrics.write_message(4, |out| write_protobuf_metric(out, &labels, value, timestamp));
             return;
         }
@@ -178,7 +179,7 @@ impl Exposition {
             Value::Histogram(histogram) => Some(histogram),
             Value::Float(_) => None,
         };
-        self.begin_family(&name, kind);
+        self.begin_metric_family(&name, kind);
 
         let is_openmetrics = self.negotiated.format == ExpositionFormat::OpenMetrics;
         let text = &mut self.text;
@@ -194,7 +195,7 @@ impl Exposition {
 
         match (value, custom) {
             (Value::Histogram(_), Some(histogram)) => {
-                for (bound, count) in to_classic_buckets(histogram) {
+                for (bound, count) in custom_buckets_to_cumulative_classic_buckets(histogram) {
                     write_sample(&format!("{name}_bucket"), Some(&format_float(bound)), count);
                 }
                 write_sample(&format!("{name}_sum"), None, histogram.sum);
@@ -209,7 +210,7 @@ impl Exposition {
     pub fn finish(mut self) -> Vec<u8> {
         match self.negotiated.format {
             ExpositionFormat::Protobuf => {
-                self.end_family();
+                self.end_metric_family();
                 self.bytes
             }
             ExpositionFormat::Prometheus => self.text.into_text().into_bytes(),
@@ -221,7 +222,7 @@ impl Exposition {
         }
     }
 
-    fn begin_family(&mut self, name: &str, kind: FamilyType) {
+    fn begin_metric_family(&mut self, name: &str, kind: FamilyType) {
         if self
             .family
             .as_ref()
@@ -230,7 +231,7 @@ impl Exposition {
             return;
         }
 
-        self.end_family();
+        self.end_metric_family();
         self.family = Some((name.to_owned(), kind));
         let kind = match kind {
             FamilyType::Untyped => MetricKind::Unknown,
@@ -246,7 +247,7 @@ impl Exposition {
     }
 
     /// Ends the current metric family. In protobuf, writes the family prefixed with its length.
-    fn end_family(&mut self) {
+    fn end_metric_family(&mut self) {
         let Some((name, kind)) = self.family.take() else { return };
         if self.negotiated.format != ExpositionFormat::Protobuf {
             return;
@@ -282,7 +283,7 @@ fn write_protobuf_metric(out: &mut WireWriter, labels: &[(String, &str)], value:
 fn write_protobuf_histogram(out: &mut WireWriter, histogram: &Histogram) {
     out.write_double_always(2, histogram.sum);
     if histogram.has_custom_buckets() {
-        for (bound, count) in to_classic_buckets(histogram) {
+        for (bound, count) in custom_buckets_to_cumulative_classic_buckets(histogram) {
             out.write_message(3, |bucket| {
                 bucket.write_double_always(2, bound);
                 bucket.write_double_always(4, count);
@@ -322,7 +323,7 @@ fn write_protobuf_histogram(out: &mut WireWriter, histogram: &Histogram) {
 
 /// Returns the (upper bound, cumulative count) pairs of a histogram with custom buckets, ending
 /// with `+Inf`.
-fn to_classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
+fn custom_buckets_to_cumulative_classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
     let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
     let mut counts = vec![0.0; bounds.len() + 1];
     let mut index = 0i64;
@@ -349,7 +350,7 @@ fn to_classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
 }
 
 /// Escapes `name` with the negotiated scheme. Colons are valid only in metric names.
-fn escape_name(name: &str, escaping: NameEscaping, allow_colons: bool) -> String {
+fn escape_metric_or_label_name(name: &str, escaping: NameEscaping, allow_colons: bool) -> String {
     let is_legacy_char = |position: usize, c: char| {
         c.is_ascii_alphabetic()
             || c == '_'
@@ -438,7 +439,7 @@ mod tests {
         }
     }
 
-    fn expose_test_series(accept: &str) -> Vec<u8> {
+    fn encode_test_series_as_exposition(accept: &str) -> Vec<u8> {
         let mut out = Exposition::new(negotiate_federation_format(accept));
         out.add_series("a.b", [("c.d", "x\"\n")].into_iter(), Value::Float(1.5), 1_000);
         out.add_series(
@@ -459,7 +460,7 @@ mod tests {
 
     #[test]
     fn text_formats_expose_floats_and_classic_histograms() {
-        let text = String::from_utf8(expose_test_series("text/plain;escaping=allow-utf-8")).unwrap();
+        let text = String::from_utf8(encode_test_series_as_exposition("text/plain;escaping=allow-utf-8")).unwrap();
         assert_eq!(
             text,
             "# TYPE \"a.b\" untyped\n{\"a.b\",\"c.d\"=\"x\\\"\\n\"} 1.5 1000\n# TYPE h histogram\n\
@@ -468,10 +469,10 @@ mod tests {
              # TYPE n untyped\nn{k=\"v\"} +Inf 3500\n"
         );
 
-        let classic = String::from_utf8(expose_test_series("")).unwrap();
+        let classic = String::from_utf8(encode_test_series_as_exposition("")).unwrap();
         assert!(classic.starts_with("# TYPE a_b untyped\na_b{c_d=\"x\\\"\\n\"} 1.5 1000\n"), "{classic}");
 
-        let openmetrics = String::from_utf8(expose_test_series("application/openmetrics-text")).unwrap();
+        let openmetrics = String::from_utf8(encode_test_series_as_exposition("application/openmetrics-text")).unwrap();
         assert!(
             openmetrics.starts_with("# TYPE a_b unknown\na_b{c_d=\"x\\\"\\n\"} 1.5 1\n"),
             "{openmetrics}"
@@ -480,7 +481,7 @@ mod tests {
 
         for scheme in ["dots", "values"] {
             let text =
-                String::from_utf8(expose_test_series(&format!("text/plain;escaping={scheme}"))).unwrap();
+                String::from_utf8(encode_test_series_as_exposition(&format!("text/plain;escaping={scheme}"))).unwrap();
             let name = if scheme == "dots" { "a_dot_b" } else { "U__a_2e_b" };
             assert!(text.contains(&format!("# TYPE {name} untyped\n")), "{text}");
         }
@@ -488,7 +489,7 @@ mod tests {
 
     #[test]
     fn protobuf_exposes_native_histograms() {
-        let bytes = expose_test_series(PROTOBUF);
+        let bytes = encode_test_series_as_exposition(PROTOBUF);
         let mut wire = WireReader::new(&bytes, "families");
         let mut found = Vec::new();
 

@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn floats_round_trip(bits in any::<u64>()) {
+        fn formatted_floats_parse_back_to_the_same_bits(bits in any::<u64>()) {
             let value = f64::from_bits(bits);
             prop_assume!(!value.is_nan());
             prop_assert_eq!(parse_float(format_float(value).as_bytes()).map(f64::to_bits), Some(bits));

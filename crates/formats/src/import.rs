@@ -27,9 +27,9 @@ use model::seam::{BatchSeries, SeriesData, WriteBatch};
 use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use compare::{Comparison, LOOKBACK_MS, compare_with_stored_samples, remove_stored_samples};
-pub use counters::{CounterSample, counter_resets, counter_samples};
-pub use replicas::{fill_gaps_from_other_replica, fill_gaps_without_reset_check, merge_overlapping_series};
+pub use compare::{Comparison, LOOKBACK_MS, compare_import_with_stored_samples, drop_already_stored_samples_from_import};
+pub use counters::{CounterSample, find_counter_resets, non_stale_counter_samples};
+pub use replicas::{fill_gaps_from_other_replica, fill_gaps_from_replica_without_counter_reset_check, merge_overlapping_series};
 
 use crate::limits::DecodedSize;
 use crate::remote_read::write_histogram_fields;
@@ -80,7 +80,7 @@ pub fn sample_positions_in_time_range(data: &SeriesData, range: TimeRange) -> Ra
 }
 
 /// Returns whether the sample of `data` at index `position` is a staleness marker.
-pub fn is_stale_at(data: &SeriesData, position: usize) -> bool {
+pub fn is_staleness_marker_at_position(data: &SeriesData, position: usize) -> bool {
     histogram_at_sample_position(data, position)
         .map_or_else(|| data.values[position].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
 }
@@ -115,7 +115,7 @@ pub fn append_samples_to_write_batch(batch: &mut WriteBatch, data: &SeriesData, 
 
 /// Returns the samples in `range` of one series of `batch`, without its labels. Of several samples
 /// with the same timestamp, the first is kept.
-pub fn samples_from_batch(batch: &WriteBatch, series: &BatchSeries, range: TimeRange) -> SeriesData {
+pub fn extract_series_samples_from_batch(batch: &WriteBatch, series: &BatchSeries, range: TimeRange) -> SeriesData {
     let to_usize_range = |range: &Range<u32>| range.start as usize..range.end as usize;
     let floats = batch.samples[to_usize_range(&series.samples)]
         .iter()
@@ -166,7 +166,7 @@ fn sample_value_fingerprint(data: &SeriesData, position: usize) -> u64 {
 }
 
 #[inline]
-fn start_timestamp_at(data: &SeriesData, position: usize) -> i64 {
+fn start_timestamp_at_sample_position(data: &SeriesData, position: usize) -> i64 {
     data.starts.get(position).copied().unwrap_or(0)
 }
 
@@ -191,7 +191,7 @@ impl Digest {
             let words = [
                 data.timestamps[position] as u64,
                 sample_value_fingerprint(data, position),
-                start_timestamp_at(data, position) as u64,
+                start_timestamp_at_sample_position(data, position) as u64,
             ];
             let hash = xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed);
             digest.checksum = digest.checksum.wrapping_add(hash);
@@ -208,7 +208,7 @@ impl AddAssign for Digest {
 }
 
 /// Encodes an import request, without compressing it.
-pub fn encode(series: &[Series]) -> Vec<u8> {
+pub fn encode_import_request(series: &[Series]) -> Vec<u8> {
     fn zigzag_deltas(column: &[i64]) -> impl Iterator<Item = u64> {
         let mut previous = 0;
         column
@@ -237,7 +237,7 @@ pub fn encode(series: &[Series]) -> Vec<u8> {
 ///
 /// # Errors
 /// Fails if the request is invalid or exceeds the limits.
-pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, DecodeError> {
+pub fn decode_import_request(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, DecodeError> {
     let mut wire = WireReader::new(body, "import request");
     let mut size = DecodedSize::new(limits);
     let mut series = Vec::new();
@@ -245,7 +245,7 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 size.count_decoded_bytes(size_of::<Series>())?;
-                series.push(decode_series(wire.read_message("series")?, &mut size)?);
+                series.push(decode_imported_series(wire.read_message("series")?, &mut size)?);
             }
             // Reject unknown fields, so that samples in a field added by a later version are not
             // silently lost.
@@ -255,7 +255,7 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
     Ok(series)
 }
 
-fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
+fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
     let mut range = TimeRange { after: 0, until: 0 };
     let mut data = SeriesData::default();
     while !wire.is_at_end() {
@@ -282,7 +282,7 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
                 size.count_decoded_bytes(8 * (data.values.len() - previous_len))?;
             }
             (7, Kind::Bytes) => {
-                let (histogram, position, _) = histogram::decode(wire.read_message("series.histograms")?)?;
+                let (histogram, position, _) = histogram::decode_native_histogram_protobuf(wire.read_message("series.histograms")?)?;
                 size.add_histogram(&histogram)?;
                 data.histograms.push((u32::try_from(position).unwrap_or(u32::MAX), Arc::new(histogram)));
             }

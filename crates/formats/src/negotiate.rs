@@ -169,7 +169,7 @@ pub fn negotiate_text_format(accept: &str) -> ExpositionFormat {
 }
 
 /// Returns the `Content-Type` that Isobar sends with an exposition in `format`.
-pub fn content_type(format: ExpositionFormat) -> &'static str {
+pub fn exposition_content_type(format: ExpositionFormat) -> &'static str {
     match format {
         ExpositionFormat::Prometheus => "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8",
         ExpositionFormat::OpenMetrics => {
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accept_headers_match_upstream() {
+    fn scrape_accept_headers_match_prometheus() {
         assert_eq!(
             build_scrape_accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"),
             "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\

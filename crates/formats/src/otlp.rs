@@ -218,7 +218,7 @@ pub fn translate_otlp_request(
 
 /// Returns the OTLP encoding for a `Content-Type`. Fails on any other media type, which the caller
 /// should report as HTTP 415.
-pub fn encoding_from_content_type(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
+pub fn otlp_encoding_from_content_type(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
     match crate::negotiate::parse_media_type(content_type).as_deref() {
         Some("application/x-protobuf") => Ok(OtlpEncoding::Protobuf),
         Some("application/json") => Ok(OtlpEncoding::Json),

@@ -99,7 +99,7 @@ pub fn parse_exposition<E: From<DecodeError>>(
     let mut scratch = metric::SeriesBuffers::default();
     while !wire.is_at_end() {
         let message = wire.read_message("metric family")?;
-        let family = decode_family(message)?;
+        let family = decode_metric_family_metadata(message)?;
         let mut is_family_emitted = false;
         let mut reader = message;
         while !reader.is_at_end() {
@@ -155,7 +155,7 @@ struct Family<'a> {
 }
 
 /// Decodes all fields of a metric family except its metrics.
-fn decode_family(mut wire: WireReader<'_>) -> Result<Family<'_>, DecodeError> {
+fn decode_metric_family_metadata(mut wire: WireReader<'_>) -> Result<Family<'_>, DecodeError> {
     let mut out = Family { name: "", help: "", kind: FamilyKind::Counter, unit: "" };
     let mut has_metrics = false;
     while !wire.is_at_end() {

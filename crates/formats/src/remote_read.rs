@@ -17,10 +17,10 @@ use model::histogram::Span;
 use model::seam::SeriesData;
 use model::{Histogram, Labels};
 
-pub use chunks::{Chunk, ChunkKind, encode_chunks};
-pub use client::{decode_response, encode_request, encode_streamed_request};
-pub use request::{MAX_MATCHERS, MAX_QUERIES, ReadQuery, ReadRequest, ResponseKind, decode};
-pub use stream::{ChunkedSeries, read_frame};
+pub use chunks::{Chunk, ChunkKind, encode_samples_as_chunks};
+pub use client::{decode_remote_read_response, encode_remote_read_request, encode_streamed_remote_read_request};
+pub use request::{MAX_MATCHERS, MAX_QUERIES, ReadQuery, ReadRequest, ResponseKind, decode_remote_read_request};
+pub use stream::{ChunkedSeries, decode_remote_read_frame};
 
 use crate::wire_write::{WireWriter, encode_zigzag};
 
@@ -44,7 +44,7 @@ pub fn merge_external_labels<'l>(labels: &'l Labels, external: &'l Labels) -> Ve
 /// `external`.
 pub fn encode_time_series(data: &SeriesData, external: &Labels) -> Vec<u8> {
     let mut writer = WireWriter::default();
-    write_labels(&mut writer, &merge_external_labels(&data.labels, external));
+    write_protobuf_labels(&mut writer, &merge_external_labels(&data.labels, external));
     let mut histograms = data.histograms.iter().peekable();
     for (index, (timestamp, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
         if let Some((_, histogram)) = histograms.next_if(|(position, _)| *position as usize == index) {
@@ -60,7 +60,7 @@ pub fn encode_time_series(data: &SeriesData, external: &Labels) -> Vec<u8> {
 }
 
 /// Encodes an uncompressed `prometheus.ReadResponse` from one list of encoded series per query.
-pub fn encode_response(results: &[Vec<Vec<u8>>]) -> Vec<u8> {
+pub fn encode_remote_read_response(results: &[Vec<Vec<u8>>]) -> Vec<u8> {
     let total: usize = results.iter().flatten().map(|series| series.len() + 6).sum();
     let mut writer = WireWriter { out: Vec::with_capacity(total + 6 * results.len()) };
     for series in results {
@@ -96,7 +96,7 @@ pub fn write_chunked_frames(
 
         let mut writer = WireWriter { out: Vec::with_capacity(bytes) };
         writer.write_message(1, |series| {
-            write_labels(series, labels);
+            write_protobuf_labels(series, labels);
             for chunk in frame_chunks {
                 series.write_message(2, |out| {
                     out.write_uint(1, chunk.min_time as u64);
@@ -120,7 +120,7 @@ fn varint_len(value: usize) -> usize {
     (value.max(1).ilog2() / 7 + 1) as usize
 }
 
-fn write_labels(writer: &mut WireWriter, labels: &[(&str, &str)]) {
+fn write_protobuf_labels(writer: &mut WireWriter, labels: &[(&str, &str)]) {
     for (name, value) in labels {
         writer.write_message(1, |out| {
             out.write_bytes(1, name.as_bytes());

@@ -19,7 +19,7 @@ use model::seam::WriteBatch;
 
 use crate::{DecodeError, RequestLimits};
 
-pub use v1::decode_labels as decode_labels_v1;
+pub use v1::decode_remote_write_v1_labels as decode_labels_v1;
 
 /// A decoded remote write request, with a summary of the items that could not be decoded.
 #[derive(Clone, Debug)]
@@ -37,7 +37,8 @@ pub struct DecodedRequest {
 /// They refer to unknown symbols, or an exemplar's labels are not a valid label set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkippedItems {
-    /// The number of samples and histograms in skipped series. A series without any counts as one.
+    /// The number of samples and histograms in the request's skipped series. A skipped series
+    /// without any counts as one.
     pub samples: u64,
     /// The number of exemplars skipped in series that are kept.
     pub exemplars: u64,
@@ -58,35 +59,35 @@ impl SkippedItems {
 
 /// Decodes a remote write 1.0 body (`prometheus.WriteRequest`) with the default limits. Invalid
 /// exemplars are skipped.
-pub fn decode_v1(body: Vec<u8>, tenant: TenantId) -> Result<WriteBatch, DecodeError> {
-    v1::decode(body, tenant, &RequestLimits::default()).map(|decoded| decoded.batch)
+pub fn decode_remote_write_v1(body: Vec<u8>, tenant: TenantId) -> Result<WriteBatch, DecodeError> {
+    v1::decode_remote_write_v1_request(body, tenant, &RequestLimits::default()).map(|decoded| decoded.batch)
 }
 
 /// Decodes a remote write 1.0 body (`prometheus.WriteRequest`). Label regions hold the label fields
 /// in wire format. Fails if the protobuf is malformed outside of labels or exceeds the limits.
 /// Invalid labels are detected only when they are decoded, so they affect only their own series.
-pub fn decode_v1_with_limits(
+pub fn decode_remote_write_v1_with_limits(
     body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,
 ) -> Result<DecodedRequest, DecodeError> {
-    v1::decode(body, tenant, limits)
+    v1::decode_remote_write_v1_request(body, tenant, limits)
 }
 
 /// Decodes a remote write 2.0 body (`io.prometheus.write.v2.Request`). With `type_and_unit_labels`,
 /// series whose metadata has a type or unit get the labels `__type__` and `__unit__`.
 ///
-/// Label regions are digests that are valid only within this process. A series with a duplicate
-/// label name fails when its labels are decoded. A series with an odd number of references or a
-/// reference to an unknown symbol is skipped.
+/// The bytes that identify each series in the batch are digests of its labels, valid only within
+/// this process. A series with a duplicate label name fails when its labels are decoded. A series
+/// with an odd number of references or a reference to an unknown symbol is skipped.
 ///
 /// Fails if the protobuf is malformed, the first symbol is not empty, or the request exceeds the
 /// limits (labels count at their expanded size).
-pub fn decode_v2(
+pub fn decode_remote_write_v2(
     body: &[u8],
     tenant: TenantId,
     limits: &RequestLimits,
     type_and_unit_labels: bool,
 ) -> Result<DecodedRequest, DecodeError> {
-    v2::decode(body, tenant, limits, type_and_unit_labels)
+    v2::decode_remote_write_v2_request(body, tenant, limits, type_and_unit_labels)
 }

@@ -70,7 +70,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn series_text_round_trips(name in "\\PC{1,8}", label in "\\PC{1,8}", value in "(\\PC|[\n\t\"\\\\\u{0}]){1,8}") {
+        fn formatted_series_parses_back_to_the_same_labels(name in "\\PC{1,8}", label in "\\PC{1,8}", value in "(\\PC|[\n\t\"\\\\\u{0}]){1,8}") {
             let text = format_series(&name, &[(&label, &value)]);
             let mut builder = LabelsBuilder::new();
             crate::text::decode_series_labels(&text, MetricKind::Unknown, &mut builder).unwrap();

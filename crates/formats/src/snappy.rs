@@ -11,7 +11,7 @@ const MAX_EXPANSION: usize = 22;
 
 /// Decompresses a snappy block. Before allocating, checks the declared length against `limit`
 /// (bytes, 0 = unlimited) and against the maximum that `body` can expand to.
-pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
+pub fn decompress_snappy_block(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     if body.starts_with(FRAME_HEADER) {
         return Err(DecodeError::Snappy("body is in the frame format, expected the block format".into()));
     }
@@ -32,7 +32,7 @@ pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
 }
 
 /// Compresses `body` into a snappy block. Fails if it exceeds the format's limit of 4 GiB.
-pub fn compress(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
+pub fn compress_snappy_block(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     snap::raw::Encoder::new().compress_vec(body).map_err(to_decode_error)
 }
 
@@ -50,29 +50,29 @@ mod tests {
     #[test]
     fn snappy_blocks_round_trip() {
         let text = b"isobar ".repeat(1000);
-        assert_eq!(decompress(&compress(&text).unwrap(), 0).unwrap(), text);
-        assert_eq!(decompress(&compress(b"").unwrap(), 1).unwrap(), b"");
-        assert_eq!(decompress(&compress(&[7; 1 << 20]).unwrap(), 1 << 20).unwrap(), vec![7; 1 << 20]);
+        assert_eq!(decompress_snappy_block(&compress_snappy_block(&text).unwrap(), 0).unwrap(), text);
+        assert_eq!(decompress_snappy_block(&compress_snappy_block(b"").unwrap(), 1).unwrap(), b"");
+        assert_eq!(decompress_snappy_block(&compress_snappy_block(&[7; 1 << 20]).unwrap(), 1 << 20).unwrap(), vec![7; 1 << 20]);
     }
 
     #[test]
     fn declared_length_is_checked_before_decompressing() {
         let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f];
         let check = |body: &[u8], limit, expected: &str| {
-            assert_eq!(decompress(body, limit).unwrap_err().to_string(), expected);
+            assert_eq!(decompress_snappy_block(body, limit).unwrap_err().to_string(), expected);
         };
         check(&four_gib, 1 << 20, "decompressed body in bytes: 4294967295 is over the limit of 1048576");
         check(&four_gib, 0, "snappy: block of 5 bytes declares 4294967295 bytes, more than it can hold");
         check(b"", 0, "snappy: corrupt input (empty)");
         check(FRAME_HEADER, 0, "snappy: body is in the frame format, expected the block format");
-        let block = compress(&b"isobar ".repeat(100)).unwrap();
-        assert!(matches!(decompress(&block[..block.len() - 1], 0), Err(DecodeError::Snappy(_))));
+        let block = compress_snappy_block(&b"isobar ".repeat(100)).unwrap();
+        assert!(matches!(decompress_snappy_block(&block[..block.len() - 1], 0), Err(DecodeError::Snappy(_))));
     }
 
     proptest! {
         #[test]
         fn decompressing_random_bytes_never_panics(body in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(out) = decompress(&body, 1000) {
+            if let Ok(out) = decompress_snappy_block(&body, 1000) {
                 prop_assert!(out.len() <= 1000);
             }
         }

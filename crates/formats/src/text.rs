@@ -39,8 +39,8 @@ pub enum TextFormat {
     OpenMetrics,
 }
 
-/// Text from an exposition that may still contain the escape sequences `\\`, `
-/// ` and `\"`. In a help text of Prometheus's format, `\"` is not an escape sequence.
+/// Text from an exposition in which backslashes, line feeds and double quotes may still be escaped
+/// with a backslash. In a help text of Prometheus's format, `\"` is not an escape sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Escaped<'a> {
     raw: &'a str,
@@ -55,7 +55,7 @@ impl<'a> Escaped<'a> {
 
     /// Returns the unescaped text. Allocates only if the text contains an escape sequence.
     pub fn to_unescaped(self) -> Cow<'a, str> {
-        labels::unescape_text(self.raw, self.escapes_quotes)
+        labels::unescape_exposition_text(self.raw, self.escapes_quotes)
     }
 }
 
@@ -93,8 +93,8 @@ pub struct SeriesEntry<'a> {
     /// The name and labels as written. The same text with the same `kind` always identifies the
     /// same series, so it can serve as a cache key. [`decode_series_labels`] decodes it.
     pub series: &'a str,
-    /// The type from the most recent `TYPE` line, even if that was for another family (as
-    /// upstream). It determines how `le` and `quantile` are normalised.
+    /// The metric type from the most recent `# TYPE` line, even if that was for another metric
+    /// family (as in Prometheus). It determines how `le` and `quantile` are normalised.
     pub kind: MetricKind,
     /// The sample's value. Any NaN is replaced with [`crate::NORMAL_NAN`].
     pub value: f64,
@@ -149,8 +149,8 @@ impl<'a> Parser<'a> {
             return Ok(None);
         }
         let entry = match self.format {
-            TextFormat::Prometheus => prometheus::parse_next_entry(&mut self.cursor, &mut self.kind),
-            TextFormat::OpenMetrics => openmetrics::parse_next_entry(&mut self.cursor, &mut self.kind),
+            TextFormat::Prometheus => prometheus::parse_next_exposition_line(&mut self.cursor, &mut self.kind),
+            TextFormat::OpenMetrics => openmetrics::parse_next_openmetrics_line(&mut self.cursor, &mut self.kind),
         };
         self.has_ended = !matches!(entry, Ok(Some(_)));
         entry

@@ -16,7 +16,7 @@ mod segment;
 mod symbols;
 mod tombstones;
 
-pub use chunk::{MAX_DECODED_CHUNK, decode_chunk};
+pub use chunk::{MAX_DECODED_CHUNK, decode_tsdb_chunk};
 pub use file::ReadAt;
 pub use index::{ChunkMeta, Index, SeriesEntry};
 pub use meta::Meta;

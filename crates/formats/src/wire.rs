@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-pub(crate) use model::varint::{push as put_varint, unzigzag as decode_zigzag};
+pub(crate) use model::varint::{push_varint as put_varint, unzigzag as decode_zigzag};
 
 use crate::{DecodeError, fail_if_over_decode_limit};
 
@@ -267,7 +267,7 @@ impl<'a> WireReader<'a> {
 }
 
 /// Appends a varint field, unless the value is 0.
-pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
+pub(crate) fn put_protobuf_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
     if value != 0 {
         put_varint(out, u64::from(field) << 3);
         put_varint(out, value);
@@ -275,16 +275,16 @@ pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
 }
 
 /// Appends a length-delimited field (bytes or a message).
-pub(crate) fn put_bytes_field(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
+pub(crate) fn put_protobuf_bytes_field(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
     put_varint(out, u64::from(field) << 3 | 2);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Appends a string field, unless it is empty.
-pub(crate) fn put_string_field(out: &mut Vec<u8>, field: u32, text: &str) {
+pub(crate) fn put_protobuf_string_field(out: &mut Vec<u8>, field: u32, text: &str) {
     if !text.is_empty() {
-        put_bytes_field(out, field, text.as_bytes());
+        put_protobuf_bytes_field(out, field, text.as_bytes());
     }
 }
 
@@ -338,7 +338,7 @@ mod tests {
         }
 
         #[test]
-        fn reading_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn protobuf_reader_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut wire = WireReader::new(&bytes, "x");
             while !wire.is_at_end() {
                 let before = wire.position;
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_report_message_and_offset() {
+    fn protobuf_errors_report_message_name_and_offset() {
         let check = |bytes: &[u8], expected: &str| {
             let mut wire = WireReader::new(bytes, "message");
             let result = wire.read_tag().and_then(|(_, kind)| wire.skip_value(kind));

@@ -11,7 +11,7 @@ pub(crate) struct WireWriter {
 
 impl WireWriter {
     pub(crate) fn write_varint(&mut self, value: u64) {
-        model::varint::push(&mut self.out, value);
+        model::varint::push_varint(&mut self.out, value);
     }
 
     fn write_tag(&mut self, field: u32, wire_type: u32) {
@@ -105,7 +105,7 @@ mod tests {
     use crate::wire::{Kind, WireReader, decode_zigzag as back};
 
     #[test]
-    fn written_fields_round_trip() {
+    fn written_protobuf_fields_round_trip() {
         let mut writer = WireWriter::default();
         writer.write_message(1, |inner| {
             inner.write_bytes(2, &[7; 200]);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the existing paths that match `pattern`, sorted. A directory that does not exist matches
 /// nothing.
-pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
+pub fn expand_file_glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
     if !has_glob_metacharacter(pattern) {
         let exists = Path::new(pattern).try_exists()?;
         return Ok(if exists { vec![PathBuf::from(pattern)] } else { Vec::new() });
@@ -17,7 +17,7 @@ pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     };
     let parent = parent.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
-    let dirs = if has_glob_metacharacter(&parent) { glob(&parent)? } else { vec![PathBuf::from(&parent)] };
+    let dirs = if has_glob_metacharacter(&parent) { expand_file_glob(&parent)? } else { vec![PathBuf::from(&parent)] };
 
     let mut paths = Vec::new();
     for dir in dirs {
@@ -29,7 +29,7 @@ pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
         };
         for entry in entries {
             let entry = entry?;
-            if entry.file_name().to_str().is_some_and(|n| matches_component(name, n)) {
+            if entry.file_name().to_str().is_some_and(|n| glob_matches_path_component(name, n)) {
                 paths.push(dir.join(entry.file_name()));
             }
         }
@@ -45,7 +45,7 @@ pub fn has_glob_metacharacter(pattern: &str) -> bool {
 }
 
 /// Whether one path component matches one pattern component.
-fn matches_component(pattern: &str, name: &str) -> bool {
+fn glob_matches_path_component(pattern: &str, name: &str) -> bool {
     let pattern: Vec<char> = pattern.chars().collect();
     let name: Vec<char> = name.chars().collect();
 
@@ -129,10 +129,10 @@ mod tests {
         ];
 
         for (pattern, name) in matching {
-            assert!(matches_component(pattern, name), "{pattern} {name}");
+            assert!(glob_matches_path_component(pattern, name), "{pattern} {name}");
         }
         for (pattern, name) in non_matching {
-            assert!(!matches_component(pattern, name), "{pattern} {name}");
+            assert!(!glob_matches_path_component(pattern, name), "{pattern} {name}");
         }
     }
 
@@ -143,7 +143,7 @@ mod tests {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
         let list = |pattern: &str| {
-            let found = glob(&format!("{}/{pattern}", dir.path().display())).unwrap();
+            let found = expand_file_glob(&format!("{}/{pattern}", dir.path().display())).unwrap();
             found.iter().map(|p| p.file_name().unwrap().to_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(list("*.json"), ["a.json", "b.json"]);

@@ -1,6 +1,6 @@
 //! Human-readable numbers, formatted as by the template functions of Prometheus and Alertmanager.
 
-use model::number::{NumberError, format_float_g, parse_float};
+use model::number::{NumberError, format_float_in_go_g_format, parse_float};
 
 use crate::print::format_significant_digits;
 use crate::time::Time;
@@ -9,7 +9,7 @@ use crate::value::Value;
 /// Formats a number like Go's `%.4g`.
 fn format_four_significant_digits(value: f64) -> String {
     if !value.is_finite() {
-        return format_float_g(value);
+        return format_float_in_go_g_format(value);
     }
     let sign = if value.is_sign_negative() { "-" } else { "" };
     format!("{sign}{}", format_significant_digits(value.abs(), 4))
@@ -17,7 +17,7 @@ fn format_four_significant_digits(value: f64) -> String {
 
 /// Converts a template argument to a float. Accepts numbers, numeric strings, and durations (as
 /// seconds).
-pub fn to_float(value: &Value) -> Result<f64, String> {
+pub fn template_value_to_float(value: &Value) -> Result<f64, String> {
     match value {
         Value::Float(number) => Ok(*number),
         Value::Int(number) | Value::Named("int64", number) => Ok(*number as f64),
@@ -25,7 +25,7 @@ pub fn to_float(value: &Value) -> Result<f64, String> {
         Value::Text(text) => parse_float(text).map_err(|error| {
             let reason =
                 if matches!(error, NumberError::Range(_)) { "value out of range" } else { "invalid syntax" };
-            format!("strconv.ParseFloat: parsing {}: {reason}", crate::quote(text))
+            format!("strconv.ParseFloat: parsing {}: {reason}", crate::quote_go_string(text))
         }),
         other => Err(format!("can't convert {} to float", other.type_name())),
     }
@@ -38,7 +38,7 @@ pub fn unix_seconds_to_time(seconds: f64) -> Result<Time, String> {
     }
     let nanos = seconds * 1e9;
     if !(-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&nanos) {
-        let shown = format_float_g(seconds);
+        let shown = format_float_in_go_g_format(seconds);
         return Err(format!(
             "{shown} cannot be represented as a nanoseconds timestamp since it overflows int64"
         ));
@@ -67,7 +67,7 @@ fn scale_to_unit_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) ->
 }
 
 /// Formats a number with an SI prefix, such as `1.235M` or `12.3m`.
-pub fn humanize(value: f64) -> String {
+pub fn humanize_with_si_prefix(value: f64) -> String {
     if value == 0.0 || !value.is_finite() {
         return format_four_significant_digits(value);
     }
@@ -146,7 +146,7 @@ mod tests {
             (f64::INFINITY, "+Inf", "+Inf", "+Inf"),
         ] {
             assert_eq!(
-                (humanize(value).as_str(), humanize_1024(value).as_str()),
+                (humanize_with_si_prefix(value).as_str(), humanize_1024(value).as_str()),
                 (decimal, binary),
                 "{value}"
             );

@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use model::number::push_api_float;
+use model::number::append_float_in_api_format;
 
 use crate::print::MAX_OUTPUT_BYTES;
 use crate::value::Value;
 
 /// Encodes a value as JSON. Fails for NaN and infinities, and if the output would exceed 8 MiB.
-pub fn to_json(value: &Value) -> Result<String, String> {
+pub fn encode_go_value_as_json(value: &Value) -> Result<String, String> {
     let mut out = String::new();
     append_value_as_json(&mut out, value)?;
     Ok(out)
@@ -28,7 +28,7 @@ fn append_value_as_json(out: &mut String, value: &Value) -> Result<(), String> {
             out.push_str(&number.to_string());
         }
         Value::Float(number) if number.is_finite() => {
-            push_api_float(out, *number);
+            append_float_in_api_format(out, *number);
             // Go's JSON encoder writes a negative exponent without a leading zero: `1e-7`, not
             // `1e-07`.
             if out.as_bytes()[..out.len() - 1].ends_with(b"e-0") {
@@ -105,13 +105,13 @@ mod tests {
 
     #[test]
     fn json_encoding_matches_go() {
-        let list = Value::any_list(vec![
+        let list = Value::new_untyped_list(vec![
             Value::Float(1.0),
             Value::Float(1e21),
             Value::new_text("<a&\"\n\u{1}>"),
             Value::Nil,
         ]);
-        assert_eq!(to_json(&list).unwrap(), r#"[1,1e+21,"\u003ca\u0026\"\n\u0001\u003e",null]"#);
-        assert!(to_json(&Value::Float(f64::NAN)).is_err());
+        assert_eq!(encode_go_value_as_json(&list).unwrap(), r#"[1,1e+21,"\u003ca\u0026\"\n\u0001\u003e",null]"#);
+        assert!(encode_go_value_as_json(&Value::Float(f64::NAN)).is_err());
     }
 }

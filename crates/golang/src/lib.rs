@@ -5,7 +5,7 @@
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
 //! This crate does not choose the functions and values that a template gets (see `ruler` and
-//! `alert`). It uses no clock and no network, and reads no files other than time zones. [`glob`]
+//! `alert`). It uses no clock and no network, and reads no files other than time zones. [`expand_file_glob`]
 //! lists directories.
 
 mod decode;
@@ -23,13 +23,13 @@ mod value;
 pub mod yaml;
 
 pub use decode::Decoder;
-pub use json::to_json;
+pub use json::encode_go_value_as_json;
 pub use model::percent::query_escape;
 pub use print::{format_value, sprint, sprintf};
-pub use quote::{quote, unquote};
-pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};
+pub use quote::{quote_go_string, unquote_go_string_literal};
+pub use strings::{base64_url_decode, query_unescape, lowercase_like_go, uppercase_like_go};
 pub use template::{
-    Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check_template,
+    Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, validate_template_syntax,
 };
 pub use time::{Location, Time, format_go_duration, parse_go_duration, time_zone_exists};
 pub use title::to_title_case;

@@ -4,7 +4,7 @@ mod number;
 mod value;
 
 pub(crate) use number::format_significant_digits;
-use value::push_operand;
+use value::push_formatted_sprintf_argument;
 
 use crate::value::Value;
 
@@ -31,7 +31,7 @@ pub fn sprint(values: &[Value]) -> String {
         if !after_text && !is_text {
             out.push(' ');
         }
-        push_operand(&mut out, value, Verb::V);
+        push_formatted_sprintf_argument(&mut out, value, Verb::V);
         after_text = is_text;
     }
     out
@@ -42,7 +42,7 @@ pub(crate) fn sprintln(values: &[Value]) -> String {
     let mut out = String::new();
     for (index, value) in values.iter().enumerate() {
         out.push_str(if index > 0 { " " } else { "" });
-        push_operand(&mut out, value, Verb::V);
+        push_formatted_sprintf_argument(&mut out, value, Verb::V);
     }
     out + "\n"
 }
@@ -118,7 +118,7 @@ pub fn sprintf(layout: &str, values: &[Value]) -> String {
             if !matches!(value, Value::Nil) {
                 out.extend([value.type_name(), "="]);
             }
-            push_operand(&mut out, value, Verb::V);
+            push_formatted_sprintf_argument(&mut out, value, Verb::V);
         }
         out.push(')');
     }
@@ -192,7 +192,7 @@ impl Printer<'_> {
             _ if self.has_bad_index => self.out.push_str(&format!("%!{letter}(BADINDEX)")),
             None => self.out.push_str(&format!("%!{letter}(MISSING)")),
             Some(value) => {
-                push_operand(&mut self.out, value, verb);
+                push_formatted_sprintf_argument(&mut self.out, value, verb);
                 self.next_operand += 1;
             }
         }
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn sprintf_verbs_match_go() {
         let text = Value::new_text("aé");
-        let list = Value::any_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
+        let list = Value::new_untyped_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
         for (layout, values, expected) in [
             ("%v|%5d|%-5d|%05d|%+d|%x", vec![3, 3, 3, -3, 3, 255], "3|    3|3    |-0003|+3|ff"),
             ("%c%q%U %b", vec![65, 65, 65, 5], "A'A'U+0041 101"),
@@ -282,10 +282,10 @@ mod tests {
     }
 
     #[test]
-    fn output_of_shared_values_is_bounded() {
+    fn printing_exponentially_nested_lists_stops_at_the_output_limit() {
         let mut value = Value::new_text("x");
         for _ in 0..60 {
-            value = Value::any_list(vec![value.clone(), value]);
+            value = Value::new_untyped_list(vec![value.clone(), value]);
         }
         assert!(format_value(&value).len() < MAX_OUTPUT_BYTES + 1000);
     }

@@ -11,7 +11,7 @@ pub fn compile_unanchored(pattern: &str) -> Result<Regex, RegexError> {
 
 /// Replaces all matches, like Go's `ReplaceAllString`. `$1`, `$name` and `${name}` in `replacement`
 /// refer to capture groups.
-pub fn replace_all(regex: &Regex, text: &str, replacement: &str) -> String {
+pub fn replace_all_regex_matches(regex: &Regex, text: &str, replacement: &str) -> String {
     regex
         .replace_all(text, |captures: &Captures<'_>| expand_capture_references(replacement, captures))
         .into_owned()
@@ -63,7 +63,7 @@ mod tests {
     fn regex_replace_all_matches_go() {
         let check = |pattern: &str, text: &str, replacement: &str, expected: &str| {
             assert_eq!(
-                replace_all(&compile_unanchored(pattern).unwrap(), text, replacement),
+                replace_all_regex_matches(&compile_unanchored(pattern).unwrap(), text, replacement),
                 expected,
                 "{pattern} {replacement}"
             );

@@ -6,7 +6,7 @@ use base64::{DecodeError, Engine as _};
 
 /// Converts `text` to upper case like Go's `strings.ToUpper`: each character maps to exactly one
 /// character, so `ß` is unchanged.
-pub fn to_upper(text: &str) -> String {
+pub fn uppercase_like_go(text: &str) -> String {
     let upper = |c: char| {
         let mut full = c.to_uppercase();
         // Greek letters with a subscript iota are the only letters that have both a multi-character
@@ -24,7 +24,7 @@ pub fn to_upper(text: &str) -> String {
 
 /// Converts `text` to lower case like Go's `strings.ToLower`: each character maps to exactly one
 /// character, regardless of its position in a word.
-pub fn to_lower(text: &str) -> String {
+pub fn lowercase_like_go(text: &str) -> String {
     text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn decode_utf8_lossy(bytes: &[u8]) -> String {
 
 /// Parses an unsigned integer like Go's `strconv.ParseUint`, with the base taken from a prefix such
 /// as `0x`. The digits must not contain underscores.
-pub(crate) fn parse_uint(text: &str) -> Option<u64> {
+pub(crate) fn parse_uint_with_base_prefix(text: &str) -> Option<u64> {
     let (base, digits) = match text.as_bytes() {
         [b'0', b'x' | b'X', ..] => (16, &text[2..]),
         [b'0', b'o' | b'O', ..] => (8, &text[2..]),
@@ -82,7 +82,7 @@ pub fn query_unescape(text: &str) -> Result<String, String> {
         let (Some(high), Some(low)) = (digit(0), digit(1)) else {
             return Err(format!(
                 "invalid URL escape {}",
-                crate::quote(&decode_utf8_lossy(&rest[..rest.len().min(3)]))
+                crate::quote_go_string(&decode_utf8_lossy(&rest[..rest.len().min(3)]))
             ));
         };
         out.push((high << 4 | low) as u8);
@@ -97,12 +97,12 @@ mod tests {
 
     #[test]
     fn case_mapping_keeps_the_number_of_characters() {
-        assert_eq!(to_upper("straße ﬁ ᾳ é"), "STRAßE ﬁ ᾼ É");
-        assert_eq!(to_lower("İ ΟΔΟΣ"), "i οδοσ");
+        assert_eq!(uppercase_like_go("straße ﬁ ᾳ é"), "STRAßE ﬁ ᾼ É");
+        assert_eq!(lowercase_like_go("İ ΟΔΟΣ"), "i οδοσ");
     }
 
     #[test]
-    fn base64_and_query_decoding_match_go() {
+    fn base64_and_url_query_decoding_match_go() {
         assert_eq!(base64_url_decode("YT8-\nYR==\n").as_deref(), Ok("a?>a"));
         assert_eq!(base64_url_decode("YT8+").unwrap_err(), "illegal base64 data at input byte 3");
         assert_eq!(query_unescape("a+%3c%e2%82").as_deref(), Ok("a <\u{fffd}\u{fffd}"));

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layout_formatting_matches_go() {
+    fn time_formatting_with_layouts_matches_go() {
         let time = Time::from_unix(1_766_080_513, 120_034_000).in_zone("Europe/Berlin").unwrap();
         for (layout, expected) in [
             ("2006-01-02T15:04:05.999999999Z07:00", "2025-12-18T18:55:13.120034+01:00"),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn layouts_round_trip_and_reject_invalid_dates() {
+    fn go_time_layouts_round_trip_and_reject_invalid_dates() {
         let time = Time::from_unix(1_766_080_513, 0);
         for layout in
             ["2006-01-02T15:04:05Z07:00", "02 Jan 06 15:04:05 MST", "Monday, 2 January 2006 3:04:05 PM -0700"]

@@ -32,7 +32,7 @@ mod tests {
     use super::to_title_case;
 
     #[test]
-    fn word_boundaries_match_go() {
+    fn title_case_word_boundaries_match_go() {
         // The expected values come from golang.org/x/text 0.30.
         for (text, kept, lowered) in [
             ("hello wORLD", "Hello WORLD", "Hello World"),

@@ -176,7 +176,7 @@ impl Value {
     }
 
     /// Creates a `[]interface {}`.
-    pub fn any_list(items: Vec<Self>) -> Self {
+    pub fn new_untyped_list(items: Vec<Self>) -> Self {
         Self::new_list(&ANY_LIST, items)
     }
 
@@ -193,7 +193,7 @@ impl Value {
     }
 
     /// Creates a `map[string]interface {}`.
-    pub fn any_map(entries: BTreeMap<String, Self>) -> Self {
+    pub fn new_untyped_map(entries: BTreeMap<String, Self>) -> Self {
         Self::new_map(&ANY_MAP, entries)
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use crate::value::Value;
 
-pub use serde_options::serde_parser_options;
+pub use serde_options::serde_yaml_parser_options;
 
 /// The maximum nesting depth of YAML mappings and sequences.
 const MAX_DEPTH: usize = 128;
@@ -65,7 +65,7 @@ pub struct YamlError {
     pub message: String,
 }
 
-fn max_depth_error(mark: cursor::Mark) -> YamlError {
+fn yaml_nesting_too_deep_error(mark: cursor::Mark) -> YamlError {
     mark.error_at_position(format!("exceeded max depth of {MAX_DEPTH}"))
 }
 
@@ -79,13 +79,13 @@ pub enum Version {
 }
 
 /// Parses the first document of `text` as go-yaml v2 does. An empty text is `Null`.
-pub fn parse(text: &str) -> Result<Node, YamlError> {
-    parse_with_version(text, Version::V2)
+pub fn parse_yaml_document(text: &str) -> Result<Node, YamlError> {
+    parse_as_go_yaml_version(text, Version::V2)
 }
 
 /// Parses the first document of `text` as this `version` of go-yaml does.
-pub fn parse_with_version(text: &str, version: Version) -> Result<Node, YamlError> {
-    let document = syntax::parse_first_document(text)?;
+pub fn parse_as_go_yaml_version(text: &str, version: Version) -> Result<Node, YamlError> {
+    let document = syntax::parse_first_yaml_document(text)?;
     // Warn about content after the first document that has no `---` before it, because that is
     // nearly always an indentation mistake.
     if let Some(mark) = document.ignored.filter(|mark| mark.offset == document.end) {
@@ -97,18 +97,18 @@ pub fn parse_with_version(text: &str, version: Version) -> Result<Node, YamlErro
     expand::build_yaml_document_tree(&document, version)
 }
 
-/// Like [`parse`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
+/// Like [`parse_yaml_document`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
 /// although go-yaml reads it as `[a]`.
 pub fn parse_single_document(text: &str) -> Option<Node> {
-    let document = syntax::parse_first_document(text).ok().filter(|document| document.ignored.is_none())?;
+    let document = syntax::parse_first_yaml_document(text).ok().filter(|document| document.ignored.is_none())?;
     expand::build_yaml_document_tree(&document, Version::V2).ok()
 }
 
 /// Returns the text of the first document, and the line on which any further content starts, which
 /// go-yaml ignores. A line that is indented less than the document's first line also ends the
 /// document.
-pub fn first_document_text(text: &str) -> (&str, Option<usize>) {
-    match syntax::parse_first_document(text) {
+pub fn first_yaml_document_text(text: &str) -> (&str, Option<usize>) {
+    match syntax::parse_first_yaml_document(text) {
         Ok(document) => (&text[..document.end], document.ignored.map(|mark| mark.line + 1)),
         Err(_) => (text, None),
     }
@@ -215,13 +215,13 @@ impl Node {
             },
             Kind::Text(text) => Value::new_text(text),
             Kind::List(items) => {
-                Value::any_list(items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect())
+                Value::new_untyped_list(items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect())
             }
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
                     Some((key.scalar_text()?.to_owned(), value.to_value_with_key_filter(keep_key)))
                 };
-                Value::any_map(
+                Value::new_untyped_map(
                     pairs
                         .iter()
                         .filter(|(key, _)| keep_key(key))
@@ -236,5 +236,5 @@ impl Node {
 /// Quotes `text` as a YAML scalar. A JSON string is valid YAML once U+0085, which YAML treats as a
 /// line break, is escaped.
 fn quote_scalar(text: &str) -> String {
-    crate::to_json(&Value::new_text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
+    crate::encode_go_value_as_json(&Value::new_text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
 }

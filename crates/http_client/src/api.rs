@@ -20,7 +20,7 @@ pub use model::percent::percent_encode;
 
 use crate::auth::aws::Credentials;
 use crate::auth::cache::CredentialCache;
-use crate::auth::sigv4::{SigningInput, canonical_url, signature_headers};
+use crate::auth::sigv4::{SigningInput, build_sigv4_canonical_url, build_sigv4_signature_headers};
 use crate::common::{ConnectionContext, format_error_chain, sensitive_header_value};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
@@ -146,10 +146,10 @@ impl Request {
         now: i64,
     ) -> Result<Self, ApiError> {
         let url = Url::parse(&self.url).map_err(ApiError::Other)?;
-        let url = canonical_url(&url, url.uri().path())?;
+        let url = build_sigv4_canonical_url(&url, url.uri().path())?;
         let headers = self.headers.iter().cloned().collect();
         let input = SigningInput { method: &self.method, url: &url, headers: &headers, body: &self.body };
-        let added = signature_headers(&input, credentials, service, now)?;
+        let added = build_sigv4_signature_headers(&input, credentials, service, now)?;
         self.headers.extend(added.iter().map(|(name, value)| (name.clone(), value.clone())));
         Ok(Self { url: url.uri().to_string(), ..self })
     }
@@ -308,7 +308,7 @@ fn error_excerpt(body: &[u8]) -> String {
 }
 
 /// Builds a query string such as `a=b&c=d`, percent-encoding names and values.
-pub fn encode_query<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub fn encode_url_query_string<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let pairs: Vec<String> = pairs
         .into_iter()
         .map(|(name, value)| format!("{}={}", percent_encode(name), percent_encode(value)))
@@ -329,23 +329,23 @@ pub fn json_scalar_to_string(value: &Value) -> String {
 mod tests {
     use super::*;
     use crate::test_server::{
-        Server, endless_response, gzip_response, ok_response, stalled_response, test_connection_context,
+        Server, response_with_endless_body, response_with_gzipped_body, http_200_response, response_whose_body_never_arrives, test_connection_context,
     };
 
     #[tokio::test]
     async fn responses_are_parsed_as_json_or_fail_with_a_descriptive_error() {
         let server = Server::start(|request| match request.uri.as_str() {
-            "/plain" => ok_response("application/json", "[1, 2]"),
-            "/gzip" => gzip_response(b"[3]"),
+            "/plain" => http_200_response("application/json", "[1, 2]"),
+            "/gzip" => response_with_gzipped_body(b"[3]"),
             "/busy" => {
-                let mut busy = ok_response("text/plain", " slow\n down ");
+                let mut busy = http_200_response("text/plain", " slow\n down ");
                 *busy.status_mut() = StatusCode::TOO_MANY_REQUESTS;
                 busy.headers_mut().insert("retry-after", HeaderValue::from_static("7"));
                 busy
             }
-            "/endless" => endless_response(&[b' '; 1 << 16]),
-            "/stuck" => stalled_response(),
-            _ => ok_response("application/json", "<html>"),
+            "/endless" => response_with_endless_body(&[b' '; 1 << 16]),
+            "/stuck" => response_whose_body_never_arrives(),
+            _ => http_200_response("application/json", "<html>"),
         })
         .await;
 
@@ -375,6 +375,6 @@ mod tests {
 
     #[test]
     fn query_strings_are_percent_encoded() {
-        assert_eq!(encode_query([("a", "b c"), ("x/y", "ü&")]), "a=b%20c&x%2Fy=%C3%BC%26");
+        assert_eq!(encode_url_query_string([("a", "b c"), ("x/y", "ü&")]), "a=b%20c&x%2Fy=%C3%BC%26");
     }
 }

@@ -18,4 +18,4 @@ pub(crate) mod oauth2;
 pub(crate) mod sigv4;
 mod token;
 
-pub use cache::register_metrics;
+pub use cache::register_credential_failure_metric;

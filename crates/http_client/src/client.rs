@@ -26,7 +26,7 @@ use crate::url::Url;
 /// The state that all scrape and HTTP discovery clients of a node share.
 #[derive(Clone)]
 pub struct ClientContext {
-    /// The settings for connections.
+    /// The settings with which the HTTP clients open connections.
     pub connection: ConnectionContext,
     /// The memory budget for bodies that are being read.
     pub budget: Arc<BodyBudget>,

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use crate::no_proxy::{is_in_same_ip_network, parse_network};
+use crate::no_proxy::{is_in_same_ip_network, parse_cidr_network};
 
 /// The networks that the firewall blocks unless they are allowed: unspecified, private, shared,
 /// loopback, link-local, reserved and multicast addresses, and Azure's platform address.
@@ -39,7 +39,7 @@ impl Firewall {
 
         let contains = |(network, bits)| is_in_same_ip_network(target, network, bits);
         if allowed.iter().copied().any(contains)
-            || !INTERNAL_NETWORKS.split(' ').filter_map(parse_network).any(contains)
+            || !INTERNAL_NETWORKS.split(' ').filter_map(parse_cidr_network).any(contains)
         {
             return Ok(());
         }
@@ -70,8 +70,8 @@ mod tests {
 
     #[test]
     fn internal_addresses_are_blocked_in_every_notation_unless_allowed() {
-        assert!(INTERNAL_NETWORKS.split(' ').all(|network| parse_network(network).is_some()));
-        let firewall = Firewall::allow_public_and_networks(&[parse_network("10.1.0.0/16").unwrap()]);
+        assert!(INTERNAL_NETWORKS.split(' ').all(|network| parse_cidr_network(network).is_some()));
+        let firewall = Firewall::allow_public_and_networks(&[parse_cidr_network("10.1.0.0/16").unwrap()]);
         let blocked = "0.0.0.0 127.0.0.2 10.2.0.1 172.31.0.1 192.168.1.1 169.254.1.1 :: ::1 fd00::1 fe80::1 ::ffff:127.0.0.1 64:ff9b::a02:1 2002:7f00:1::";
         for (addresses, is_allowed) in
             [(blocked, false), ("10.1.2.3 ::ffff:10.1.2.3 203.0.113.1 2001:db8::1", true)]

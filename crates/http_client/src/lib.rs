@@ -37,7 +37,7 @@ pub use common::{ConnectionContext, format_error_chain, user_agent};
 pub use config::{Auth, HttpConfig, JwtGrant, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
 pub use error::ClientError;
 pub use firewall::Firewall;
-pub use no_proxy::parse_network;
+pub use no_proxy::parse_cidr_network;
 pub use redact::{
     MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement,
     redact_url, redact_urls,

@@ -35,7 +35,7 @@ impl NoProxyList {
             if entry == "*" {
                 return Self { matches_all: true, ..list };
             }
-            if let Some(network) = parse_network(&entry) {
+            if let Some(network) = parse_cidr_network(&entry) {
                 list.networks.push(network);
                 continue;
             }
@@ -81,7 +81,7 @@ impl NoProxyList {
 
 /// Parses a network in CIDR notation, such as `10.0.0.0/8`. Returns `None` if the address or the
 /// prefix length is invalid.
-pub fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
+pub fn parse_cidr_network(text: &str) -> Option<(IpAddr, u8)> {
     let (ip, bits) = text.split_once('/')?;
     let ip = ip.parse::<IpAddr>().ok()?;
     let bits = bits.parse::<u8>().ok()?;

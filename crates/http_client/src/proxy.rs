@@ -49,7 +49,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Builds the connector of a client: TCP, an optional proxy, and TLS.
-pub(crate) fn build_connector(
+pub(crate) fn build_https_connector(
     config: &HttpConfig,
     proxy: Option<Proxy>,
     tls: ClientConfig,
@@ -171,8 +171,8 @@ impl Proxy {
             http: server(&config.http)?,
             https: server(&config.https)?,
             connect_headers,
-            // In Go, a `no_proxy` list also exempts loopback hosts, but a `proxy_url` alone does
-            // not.
+            // As in Go, loopback hosts bypass the proxy if it comes from the environment or there
+            // is a `no_proxy` list, but not if only `proxy_url` is set.
             exempt: NoProxyList::parse(
                 &config.no_proxy,
                 config.of_environment || !config.no_proxy.is_empty(),
@@ -183,14 +183,14 @@ impl Proxy {
     /// Adds the `Proxy-Authorization` header to a plain HTTP request that the proxy forwards.
     pub(crate) fn add_authorization(&self, url: &Url, headers: &mut HeaderMap) {
         let server =
-            self.proxy_server_for(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
+            self.proxy_server_for_url(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
         if let Some(value) = server.and_then(|server| server.authorization.as_ref()) {
             headers.insert(PROXY_AUTHORIZATION, value.clone());
         }
     }
 
     /// Returns the proxy for `url`, or `None` if it is reached directly.
-    fn proxy_server_for(&self, url: &Url) -> Option<&ProxyServer> {
+    fn proxy_server_for_url(&self, url: &Url) -> Option<&ProxyServer> {
         let server = if url.is_https() { &self.https } else { &self.http };
         server.as_ref().filter(|_| !self.exempt.bypasses_proxy(&url.host(), url.port()))
     }
@@ -222,7 +222,7 @@ impl Service<Uri> for Connector {
         let Self { mut http, firewall, proxy, tls, server_name } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
-            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.proxy_server_for(&url)?)));
+            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.proxy_server_for_url(&url)?)));
 
             // hyper does not pass IP literals to the resolver, so check them against the firewall
             // here.
@@ -254,7 +254,7 @@ impl Service<Uri> for Connector {
                 return Ok(Stream::new(io, false));
             }
             if url.is_https() {
-                open_tunnel(&mut io, &url, server, &proxy.connect_headers).await?;
+                open_http_connect_tunnel(&mut io, &url, server, &proxy.connect_headers).await?;
                 return Ok(Stream::new(io, false));
             }
             Ok(Stream::new(io, true))
@@ -263,7 +263,7 @@ impl Service<Uri> for Connector {
 }
 
 /// Requests a tunnel to `url` from the proxy at the other end of `io`.
-async fn open_tunnel(
+async fn open_http_connect_tunnel(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     url: &Url,
     server: &ProxyServer,
@@ -317,7 +317,7 @@ impl ConnectionReused {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_responded(&self) -> bool {
+    pub(crate) fn has_carried_a_response(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

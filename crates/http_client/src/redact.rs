@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn redaction_never_panics_on_arbitrary_text(text in "([a1ä:/@?#&=% \\[]|://|%3F|%40){0,24}") {
+        fn secret_redaction_never_panics_on_arbitrary_text(text in "([a1ä:/@?#&=% \\[]|://|%3F|%40){0,24}") {
             let _ = (redact_url(&text), redact_urls(&text));
             Redactor::new([text.as_str()], &HttpConfig::default()).redact_secrets(&text);
         }

@@ -44,7 +44,7 @@ impl Service<Name> for Resolver {
         Box::pin(async move {
             let mut addresses = firewall.filter_allowed_addresses(lookup.await?)?;
             if pick_random && !addresses.is_empty() {
-                addresses = vec![pick_address(&addresses, RandomState::new().hash_one(0))];
+                addresses = vec![pick_socket_address_by_modulo(&addresses, RandomState::new().hash_one(0))];
             }
             Ok(addresses.into_iter())
         })
@@ -52,7 +52,7 @@ impl Service<Name> for Resolver {
 }
 
 /// Selects one of `addresses` by `number` modulo their count.
-fn pick_address(addresses: &[SocketAddr], number: u64) -> SocketAddr {
+fn pick_socket_address_by_modulo(addresses: &[SocketAddr], number: u64) -> SocketAddr {
     addresses[(number % addresses.len() as u64) as usize]
 }
 
@@ -63,9 +63,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn random_selection_returns_one_address_and_covers_all_addresses() {
+    async fn random_dns_resolution_returns_one_address_and_can_pick_each() {
         let addresses: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
-        let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| pick_address(&addresses, number)).collect();
+        let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| pick_socket_address_by_modulo(&addresses, number)).collect();
         assert_eq!(chosen.into_iter().collect::<Vec<_>>(), addresses);
         let found =
             Resolver::new(true, Firewall::default()).call("localhost".parse().unwrap()).await.unwrap();

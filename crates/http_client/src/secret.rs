@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_never_shown() {
+    fn secret_is_redacted_in_display_debug_and_json_output() {
         let secret = Secret::new("canary");
         let shown = format!(
             "{secret} {secret:?} {:?} {}",

@@ -151,7 +151,7 @@ impl Session {
             }
             let secret_header = match grant.as_ref().filter(|_| is_trusted) {
                 Some(grant) => {
-                    grant.authenticate_request(&mut request, &url, &body, self.context.clock.now_ms())?
+                    grant.add_signature_or_bearer_token(&mut request, &url, &body, self.context.clock.now_ms())?
                 }
                 None => None,
             };

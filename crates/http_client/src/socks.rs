@@ -42,7 +42,7 @@ pub(crate) async fn connect_through_socks(
         }
         Err(_) => {
             request.push(3);
-            push_length_prefixed(&mut request, &host)?;
+            push_length_prefixed_socks_string(&mut request, &host)?;
         }
     }
     request.extend(url.port().to_be_bytes());
@@ -51,7 +51,7 @@ pub(crate) async fn connect_through_socks(
     let mut reply = [0; 4];
     io.read_exact(&mut reply).await?;
     if reply[1] != 0 {
-        return Err(format!("the SOCKS proxy could not connect: {}", reply_code_message(reply[1])).into());
+        return Err(format!("the SOCKS proxy could not connect: {}", socks_reply_code_message(reply[1])).into());
     }
     let address_len = match reply[3] {
         1 => 4,
@@ -68,22 +68,22 @@ async fn authenticate_with_password(
 ) -> Result<(), BoxError> {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let mut request = vec![1];
-    push_length_prefixed(&mut request, name)?;
-    push_length_prefixed(&mut request, password)?;
+    push_length_prefixed_socks_string(&mut request, name)?;
+    push_length_prefixed_socks_string(&mut request, password)?;
     io.write_all(&request).await?;
     let mut reply = [0; 2];
     io.read_exact(&mut reply).await?;
     if reply[1] == 0 { Ok(()) } else { Err("the SOCKS proxy rejected the user or the password".into()) }
 }
 
-fn push_length_prefixed(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {
+fn push_length_prefixed_socks_string(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {
     let len = u8::try_from(text.len()).map_err(|_| "a name is too long for a SOCKS proxy")?;
     request.push(len);
     request.extend(text.as_bytes());
     Ok(())
 }
 
-fn reply_code_message(code: u8) -> &'static str {
+fn socks_reply_code_message(code: u8) -> &'static str {
     match code {
         2 => "not allowed by its rules",
         3 => "network unreachable",

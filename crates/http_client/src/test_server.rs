@@ -91,10 +91,10 @@ impl Server {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     match acceptor {
-                        None => serve_connection(Box::new(stream), log, handler).await,
+                        None => serve_and_record_http_requests(Box::new(stream), log, handler).await,
                         Some(acceptor) => {
                             if let Ok(stream) = acceptor.accept(stream).await {
-                                serve_connection(Box::new(stream), log, handler).await;
+                                serve_and_record_http_requests(Box::new(stream), log, handler).await;
                             }
                         }
                     }
@@ -133,7 +133,7 @@ pub async fn spawn_tcp_listener<F: Future<Output = ()> + Send + 'static>(
     address
 }
 
-async fn serve_connection(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
+async fn serve_and_record_http_requests(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
     let service = service_fn(move |request: Request<Incoming>| {
         let log = Arc::clone(&log);
         let handler = Arc::clone(&handler);
@@ -150,45 +150,45 @@ async fn serve_connection(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>
 }
 
 /// Returns a response with the given content type and body.
-pub fn ok_response(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
+pub fn http_200_response(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
     let body = Full::new(body.into()).boxed();
     Response::builder().header("content-type", content_type).body(body).unwrap()
 }
 
 /// Returns a response with the content type of Prometheus's text format.
-pub fn text_response(body: impl Into<Bytes>) -> TestResponse {
-    ok_response("text/plain; version=0.0.4", body)
+pub fn prometheus_text_format_response(body: impl Into<Bytes>) -> TestResponse {
+    http_200_response("text/plain; version=0.0.4", body)
 }
 
 /// Returns a 302 redirect to `location`.
 pub fn redirect_response(location: &str) -> TestResponse {
-    let mut response = text_response("");
+    let mut response = prometheus_text_format_response("");
     *response.status_mut() = http::StatusCode::FOUND;
     response.headers_mut().insert("location", location.parse().unwrap());
     response
 }
 
 /// Returns a response with an endless body that repeats `piece`, a thousand times per frame.
-pub fn endless_response(piece: &[u8]) -> TestResponse {
+pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
     let piece = Bytes::from(piece.repeat(1_000));
     let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
-    let mut response = text_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
+    let mut response = prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
     response.headers_mut().remove("content-length");
     response
 }
 
 /// Returns a response whose body never arrives.
-pub fn stalled_response() -> TestResponse {
+pub fn response_whose_body_never_arrives() -> TestResponse {
     let frames = futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>();
-    text_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
+    prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
 }
 
 /// Returns a response with `body` compressed by gzip.
-pub fn gzip_response(body: &[u8]) -> TestResponse {
+pub fn response_with_gzipped_body(body: &[u8]) -> TestResponse {
     use std::io::Write as _;
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(body).unwrap();
-    let mut response = text_response(encoder.finish().unwrap());
+    let mut response = prometheus_text_format_response(encoder.finish().unwrap());
     response.headers_mut().insert("content-encoding", "gzip".parse().unwrap());
     response
 }

@@ -53,7 +53,7 @@ impl Transport {
     pub(crate) fn new(config: &HttpConfig, context: &ConnectionContext) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
         let files = tls::TlsFiles::read(&config.tls)?;
-        let client = build_client(config, proxy.clone(), &files, context)?;
+        let client = build_pooled_http_client(config, proxy.clone(), &files, context)?;
         let tls = tls::Reloading::new(files, client, context.clock.monotonic_time());
         Ok(Self { config: config.clone(), proxy, tls, context: context.clone() })
     }
@@ -81,7 +81,7 @@ impl Transport {
                 // Retry on a stale connection. Each retry discards one pooled connection, so the
                 // loop ends at the latest when a new connection is opened.
                 Err(error) if is_idempotent && is_stale_connection_error(&error) => {}
-                Err(error) => return Err(SendError::Failed(describe_error(&error))),
+                Err(error) => return Err(SendError::Failed(format_http_error_with_hint(&error))),
             }
         }
     }
@@ -98,19 +98,19 @@ impl Transport {
         let now = self.context.clock.monotonic_time();
         self.tls
             .get_or_reload_from_tls_files(now, &self.config.tls, |files| {
-                build_client(&self.config, self.proxy.clone(), files, &self.context)
+                build_pooled_http_client(&self.config, self.proxy.clone(), files, &self.context)
             })
             .await
     }
 }
 
-fn build_client(
+fn build_pooled_http_client(
     config: &HttpConfig,
     proxy: Option<Proxy>,
     files: &tls::TlsFiles,
     context: &ConnectionContext,
 ) -> Result<Client, ClientError> {
-    let connector = proxy::build_connector(
+    let connector = proxy::build_https_connector(
         config,
         proxy,
         tls::build_rustls_config(&config.tls, files)?,
@@ -138,7 +138,7 @@ fn is_stale_connection_error(error: &legacy::Error) -> bool {
     if let Some(connected) = error.connect_info() {
         connected.get_extras(&mut extensions);
     }
-    let was_reused = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_responded);
+    let was_reused = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_carried_a_response);
     let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
     was_reused && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }
@@ -165,7 +165,7 @@ const ERROR_REWORDINGS: [(&str, &str); 8] = [
 ];
 
 /// Describes the causes of an error, with a hint for the operator where one is known.
-fn describe_error(error: &legacy::Error) -> String {
+fn format_http_error_with_hint(error: &legacy::Error) -> String {
     // Skip hyper's outermost error, which only names an internal stage of the request.
     let text = crate::common::format_error_chain(error.source().unwrap_or(error));
     let text = text.split(" (os error ").next().unwrap_or_default();

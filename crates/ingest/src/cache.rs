@@ -20,7 +20,7 @@ const NO_ENTRY: u32 = u32::MAX;
 
 /// The size of a cache entry in bytes, including its hash table slot.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 16;
-/// The length of one aging period. The age of cache entries is counted in these periods.
+/// The unit of time in which the age of series cache entries is counted.
 const AGING_PERIOD: Duration = Duration::from_secs(600);
 /// A cache entry that has not been used for this many aging periods is idle, and may be reused.
 const IDLE_PERIODS: u8 = 4;
@@ -42,7 +42,8 @@ struct Entry {
     /// The low 32 bits of the epoch (revision number) of the shard map from which `shard` was
     /// resolved.
     epoch: u32,
-    /// The shard map version from which `shard` was resolved.
+    /// The index of the shard map version (the routing for a range of sample times) from which
+    /// `shard` was resolved.
     version: u16,
     is_recently_used: bool,
     /// The aging period in which the entry was last used. The counter wraps around.
@@ -59,8 +60,8 @@ pub(crate) struct CacheHit {
     pub(crate) labels_hash: u128,
     /// The shard that assigned the series ref.
     pub(crate) shard: ShardId,
-    /// The shard map version that routes the series to `shard`; `None` if the entry was cached
-    /// under another shard map epoch than the one looked up.
+    /// The index of the shard map version (the routing for a range of sample times) that routes the
+    /// series to `shard`; `None` if the shard map has changed since the entry was cached.
     pub(crate) version: Option<u16>,
     /// The series ref in `shard`; `None` if it has been invalidated.
     pub(crate) series_ref: Option<SeriesRef>,
@@ -94,8 +95,8 @@ pub(crate) struct LookupStats {
 pub(crate) struct Cache {
     entries: Vec<Entry>,
     table: HashTable<u32>,
-    /// For each shard, the incarnation of its most recently cached series refs. Refs of other
-    /// incarnations are invalid.
+    /// For each shard, the leadership period (incarnation) in which its most recently cached series
+    /// refs were assigned. Refs from other periods are invalid.
     incarnations: HashMap<ShardId, u64>,
     capacity: usize,
     eviction_cursor: usize,
@@ -120,7 +121,7 @@ impl Cache {
     }
 
     /// Updates the current aging period of the cache from the monotonic time `now`.
-    pub(crate) fn update_aging_period(&mut self, now: Duration) {
+    pub(crate) fn advance_entry_aging_clock(&mut self, now: Duration) {
         self.period = (now.as_secs() / AGING_PERIOD.as_secs()) as u8;
     }
 
@@ -132,9 +133,9 @@ impl Cache {
         self.evictions
     }
 
-    /// Returns the incarnation to which the valid cached series refs of `shard` belong, or 0 if
-    /// there are none.
-    pub(crate) fn series_ref_incarnation(&self, shard: ShardId) -> u64 {
+    /// Returns the leadership period (incarnation) of `shard` in which its valid cached series refs
+    /// were assigned, or 0 if there are none.
+    pub(crate) fn leader_incarnation_of_cached_series_refs(&self, shard: ShardId) -> u64 {
         self.incarnations.get(&shard).copied().unwrap_or(0)
     }
 
@@ -238,7 +239,7 @@ impl Cache {
     }
 
     /// Invalidates all cached series refs of `shard`, after its leader reported them as unknown.
-    pub(crate) fn invalidate_refs(&mut self, shard: ShardId) {
+    pub(crate) fn invalidate_series_refs_of_shard(&mut self, shard: ShardId) {
         self.incarnations.remove(&shard);
     }
 
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn test_series_cache_update(number: u64, incarnation: u64) -> CacheUpdate {
+    fn build_series_cache_update_fixture(number: u64, incarnation: u64) -> CacheUpdate {
         CacheUpdate {
             fingerprint: u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
             key: number,
@@ -304,14 +305,14 @@ mod tests {
         epoch: u64,
     ) -> (Vec<Option<CacheHit>>, LookupStats) {
         let fingerprints: Vec<u128> =
-            numbers.iter().map(|number| test_series_cache_update(*number, 0).fingerprint).collect();
+            numbers.iter().map(|number| build_series_cache_update_fixture(*number, 0).fingerprint).collect();
         let mut out = Vec::new();
         let stats = cache.look_up_fingerprints(&fingerprints, Epoch(epoch), &mut out);
         (out, stats)
     }
 
     #[test]
-    fn repeated_lookup_order_is_predicted_without_table_probes() {
+    fn series_cache_predicts_a_repeated_lookup_order_without_hash_table_probes() {
         let mut cache = Cache::new(0);
         assert_eq!(
             look_up_test_series(&mut cache, &[1, 2, 3], 7).1,
@@ -319,7 +320,7 @@ mod tests {
         );
 
         for number in 1..=5 {
-            cache.insert(&test_series_cache_update(number, 9));
+            cache.insert(&build_series_cache_update_fixture(number, 9));
         }
         assert_eq!(
             look_up_test_series(&mut cache, &[1, 2, 3, 4], 7).1,
@@ -333,7 +334,7 @@ mod tests {
             (hit.key, hit.shard, hit.version, hit.series_ref),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
-        assert_eq!(hit.labels_hash, test_series_cache_update(4, 9).labels_hash);
+        assert_eq!(hit.labels_hash, build_series_cache_update_fixture(4, 9).labels_hash);
 
         assert_eq!(
             look_up_test_series(&mut cache, &[2, 5, 6, 3], 7).1,
@@ -342,12 +343,12 @@ mod tests {
     }
 
     #[test]
-    fn series_refs_of_an_earlier_incarnation_are_invalid() {
+    fn cached_series_refs_from_an_earlier_shard_leadership_are_invalid() {
         let mut cache = Cache::new(0);
         for number in [0, 3, 1] {
-            cache.insert(&test_series_cache_update(number, 1));
+            cache.insert(&build_series_cache_update_fixture(number, 1));
         }
-        cache.insert(&test_series_cache_update(3, 2));
+        cache.insert(&build_series_cache_update_fixture(3, 2));
 
         let series_ref_at =
             |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().series_ref.map(|r| r.0);
@@ -357,22 +358,22 @@ mod tests {
         assert_eq!(series_ref_at(&hits, 2), Some(1001));
         assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch differs");
 
-        cache.invalidate_refs(ShardId(0));
+        cache.invalidate_series_refs_of_shard(ShardId(0));
         assert_eq!(series_ref_at(&look_up_test_series(&mut cache, &[3], 8).0, 0), None);
     }
 
     #[test]
-    fn full_cache_keeps_hot_entries() {
+    fn full_series_cache_keeps_frequently_used_entries() {
         let mut cache = Cache::new(0);
         let hot: Vec<u64> = (0..100).collect();
         for number in &hot {
-            cache.insert(&test_series_cache_update(*number, 1));
+            cache.insert(&build_series_cache_update_fixture(*number, 1));
         }
 
         for flood in 0..20 {
             assert_eq!(look_up_test_series(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
             for number in 0..500 {
-                cache.insert(&test_series_cache_update(1_000 + flood * 500 + number, 1));
+                cache.insert(&build_series_cache_update_fixture(1_000 + flood * 500 + number, 1));
             }
         }
 
@@ -395,7 +396,7 @@ mod tests {
                 }
 
                 for number in &numbers {
-                    cache.insert(&test_series_cache_update(*number, 1));
+                    cache.insert(&build_series_cache_update_fixture(*number, 1));
                 }
                 prop_assert!(cache.len() <= 1_024);
                 prop_assert_eq!(cache.table.len(), cache.entries.len());
@@ -404,12 +405,12 @@ mod tests {
     }
 
     #[test]
-    fn churn_reuses_the_entries_of_ended_series() {
+    fn series_cache_reuses_the_entries_of_ended_series_under_churn() {
         let mut cache = Cache::new(1 << 30);
-        cache.insert(&test_series_cache_update(0, 9));
+        cache.insert(&build_series_cache_update_fixture(0, 9));
         for period in 1..600 {
-            cache.update_aging_period(AGING_PERIOD * period);
-            (0..100).for_each(|n| cache.insert(&test_series_cache_update(u64::from(period * 100 + n), 9)));
+            cache.advance_entry_aging_clock(AGING_PERIOD * period);
+            (0..100).for_each(|n| cache.insert(&build_series_cache_update_fixture(u64::from(period * 100 + n), 9)));
             assert_eq!(look_up_test_series(&mut cache, &[0], 7).1.missed, 0);
         }
         assert!(cache.len() < 800, "{}", cache.len());

@@ -32,9 +32,9 @@ impl Fingerprinter {
         Self { secret }
     }
 
-    /// Returns the fingerprint context for batches of `tenant` with the label decoder `decode` and
-    /// the settings version `epoch`.
-    pub(crate) fn fingerprint_context_for_batch(
+    /// Hashes the inputs of a series fingerprint that are the same for a whole write batch: the
+    /// `tenant`, the label decoder `decode` and the settings version `epoch`.
+    pub(crate) fn hash_batch_wide_fingerprint_inputs(
         &self,
         tenant: &TenantId,
         decode: DecodeLabels,
@@ -44,8 +44,8 @@ impl Fingerprinter {
         bytes.extend_from_slice(&(decode as usize).to_le_bytes());
         bytes.extend_from_slice(&epoch.to_le_bytes());
         bytes.extend_from_slice(tenant.as_str().as_bytes());
-        // Hash twice, so that a series whose label bytes equal `bytes` does not hash to the same
-        // value as the fingerprint context, with which its hash is XORed.
+        // Hash twice, because a series' fingerprint is this result XORed with the hash of its
+        // labels. With a single hash, label bytes equal to `bytes` would cancel it out.
         let once = xxh3_128_with_secret(&bytes, &self.secret);
         FingerprintContext(xxh3_128_with_secret(&once.to_le_bytes(), &self.secret))
     }
@@ -67,23 +67,23 @@ mod tests {
     }
 
     #[test]
-    fn fingerprint_depends_on_every_input() {
+    fn series_fingerprint_depends_on_tenant_decoder_settings_labels_and_secret() {
         let fingerprinter = Fingerprinter::new();
         let tenant = |name| TenantId::new(name).unwrap();
-        let base = fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 0);
+        let base = fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 0);
         assert_eq!(
             base,
-            fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 0)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 0)
         );
         assert_ne!(
             base,
-            fingerprinter.fingerprint_context_for_batch(&tenant("b"), decode_canonical_labels, 0)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("b"), decode_canonical_labels, 0)
         );
         assert_ne!(
             base,
-            fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 1)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 1)
         );
-        assert_ne!(base, fingerprinter.fingerprint_context_for_batch(&tenant("a"), failing_label_decoder, 0));
+        assert_ne!(base, fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), failing_label_decoder, 0));
         assert_ne!(
             fingerprinter.compute_fingerprint(base, b"x"),
             fingerprinter.compute_fingerprint(base, b"y")

@@ -9,25 +9,25 @@ const MAX_STORED_SCHEMA: i8 = 8;
 /// The highest-resolution exponential histogram schema that the wire formats allow for.
 const MAX_WIRE_SCHEMA: i8 = 52;
 
-/// Whether the histogram needs [`reduce_resolution`] before it can be stored.
-pub(crate) fn needs_resolution_reduction(histogram: &Histogram) -> bool {
+/// Whether the histogram needs [`reduce_histogram_resolution`] before it can be stored.
+pub(crate) fn needs_histogram_resolution_reduction(histogram: &Histogram) -> bool {
     (MAX_STORED_SCHEMA + 1..=MAX_WIRE_SCHEMA).contains(&histogram.schema)
 }
 
 /// Converts a valid `histogram` to the finest stored schema by merging neighbouring buckets.
-pub(crate) fn reduce_resolution(histogram: &Histogram) -> Histogram {
+pub(crate) fn reduce_histogram_resolution(histogram: &Histogram) -> Histogram {
     let schema_delta = histogram.schema - MAX_STORED_SCHEMA;
     let mut out = Histogram { schema: MAX_STORED_SCHEMA, ..histogram.clone() };
     (out.positive_spans, out.positive_buckets) =
-        merge_buckets(&histogram.positive_spans, &histogram.positive_buckets, schema_delta);
+        merge_buckets_to_coarser_schema(&histogram.positive_spans, &histogram.positive_buckets, schema_delta);
     (out.negative_spans, out.negative_buckets) =
-        merge_buckets(&histogram.negative_spans, &histogram.negative_buckets, schema_delta);
+        merge_buckets_to_coarser_schema(&histogram.negative_spans, &histogram.negative_buckets, schema_delta);
     out
 }
 
 /// Lowers the schema of spans and buckets by `schema_delta`. Each new bucket covers
 /// 2^`schema_delta` old ones.
-fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span>, Vec<f64>) {
+fn merge_buckets_to_coarser_schema(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span>, Vec<f64>) {
     let mut out: (Vec<Span>, Vec<f64>) = (Vec::new(), Vec::new());
     let mut counts = buckets.iter();
     let mut index = 0i64;
@@ -61,7 +61,7 @@ fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span
 }
 
 /// Returns the reason why `histogram` is invalid, if it is. Staleness markers are always valid.
-pub(crate) fn find_validation_error(histogram: &Histogram) -> Option<&'static str> {
+pub(crate) fn find_histogram_validation_error(histogram: &Histogram) -> Option<&'static str> {
     if histogram.is_stale() {
         return None;
     }
@@ -90,7 +90,7 @@ pub(crate) fn find_validation_error(histogram: &Histogram) -> Option<&'static st
     ];
     let mut sum = 0.0;
     for (spans, buckets) in sides {
-        if let Some(error) = find_spans_error(spans, buckets.len()) {
+        if let Some(error) = find_histogram_spans_error(spans, buckets.len()) {
             return Some(error);
         }
         if buckets.iter().any(|count| count.is_nan() || *count < 0.0) {
@@ -142,7 +142,7 @@ fn find_custom_buckets_error(histogram: &Histogram) -> Option<&'static str> {
     None
 }
 
-fn find_spans_error(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
+fn find_histogram_spans_error(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
     if spans.iter().skip(1).any(|span| span.offset < 0) {
         return Some("has a span with a negative offset");
     }
@@ -194,65 +194,65 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_validation_result(
+    fn assert_histogram_validation_result(
         mut histogram: Histogram,
         change: impl FnOnce(&mut Histogram),
         expected: &str,
     ) {
         change(&mut histogram);
-        assert_eq!(find_validation_error(&histogram).unwrap_or("fine"), expected);
+        assert_eq!(find_histogram_validation_error(&histogram).unwrap_or("fine"), expected);
     }
 
     #[test]
     fn inconsistent_histograms_are_rejected() {
-        assert_validation_result(exponential_histogram(), |_| {}, "fine");
-        assert_validation_result(exponential_histogram(), |h| h.schema = 9, "fine");
-        assert_validation_result(exponential_histogram(), |h| h.schema = 53, "has an unknown schema");
-        assert_validation_result(exponential_histogram(), |h| h.schema = -5, "has an unknown schema");
-        assert_validation_result(
+        assert_histogram_validation_result(exponential_histogram(), |_| {}, "fine");
+        assert_histogram_validation_result(exponential_histogram(), |h| h.schema = 9, "fine");
+        assert_histogram_validation_result(exponential_histogram(), |h| h.schema = 53, "has an unknown schema");
+        assert_histogram_validation_result(exponential_histogram(), |h| h.schema = -5, "has an unknown schema");
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.count = 8.0,
             "has a count that differs from the sum of its buckets",
         );
-        assert_validation_result(exponential_histogram(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
-        assert_validation_result(
+        assert_histogram_validation_result(exponential_histogram(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| (h.count, h.sum) = (6.0, f64::NAN),
             "has a count below the sum of its buckets",
         );
-        assert_validation_result(exponential_histogram(), |h| (h.count, h.integer) = (8.5, false), "fine");
-        assert_validation_result(
+        assert_histogram_validation_result(exponential_histogram(), |h| (h.count, h.integer) = (8.5, false), "fine");
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.positive_buckets[0] = -1.0,
             "has a bucket with a negative count",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.positive_spans[1].offset = -1,
             "has a span with a negative offset",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.positive_spans[1].length = 1 << 31,
             "has a bucket index out of range",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.negative_spans[0].length = 2,
             "has spans that do not match its buckets",
         );
-        assert_validation_result(exponential_histogram(), |h| h.zero_count = -1.0, "has a negative count");
-        assert_validation_result(
+        assert_histogram_validation_result(exponential_histogram(), |h| h.zero_count = -1.0, "has a negative count");
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.zero_threshold = f64::NAN,
             "has a negative zero threshold",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.custom_values = Some([1.0].into()),
             "has custom boundaries in an exponential schema",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             exponential_histogram(),
             |h| (h.sum, h.schema) = (model::stale_nan(), 99),
             "fine",
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn schemas_above_the_stored_maximum_are_reduced_in_resolution() {
+    fn histograms_above_the_maximum_stored_schema_are_reduced_in_resolution() {
         // The histogram has buckets between -3 and 5 in schema 10. Every four buckets merge into
         // one bucket of schema 8, and each group ends at a multiple of four.
         let fine = Histogram {
@@ -270,9 +270,9 @@ mod tests {
             positive_buckets: vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0],
             ..Histogram::default()
         };
-        assert!(needs_resolution_reduction(&fine) && !needs_resolution_reduction(&exponential_histogram()));
+        assert!(needs_histogram_resolution_reduction(&fine) && !needs_histogram_resolution_reduction(&exponential_histogram()));
 
-        let coarse = reduce_resolution(&fine);
+        let coarse = reduce_histogram_resolution(&fine);
         assert_eq!((coarse.schema, coarse.count), (8, 36.0));
         // Old buckets -3..=0 become new bucket 0, old buckets 1, 3 and 4 become bucket 1, and old
         // bucket 5 becomes bucket 2.
@@ -284,45 +284,45 @@ mod tests {
             ..fine
         };
         assert_eq!(
-            reduce_resolution(&sparse).positive_spans,
+            reduce_histogram_resolution(&sparse).positive_spans,
             [Span { offset: 0, length: 1 }, Span { offset: 2, length: 1 }]
         );
     }
 
     #[test]
     fn invalid_custom_bucket_boundaries_are_rejected() {
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([f64::NEG_INFINITY, 0.5].into()),
             "fine",
         );
-        assert_validation_result(custom_bucket_histogram(), |_| {}, "fine");
-        assert_validation_result(
+        assert_histogram_validation_result(custom_bucket_histogram(), |_| {}, "fine");
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = None,
             "has more buckets than custom boundaries",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([2.0, 1.0].into()),
             "has custom boundaries that do not ascend",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.custom_values = Some([f64::INFINITY].into()),
             "has custom boundaries that do not ascend",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.zero_count = 1.0,
             "has both a zero bucket and custom boundaries",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.negative_buckets = vec![1.0],
             "has both negative buckets and custom boundaries",
         );
-        assert_validation_result(
+        assert_histogram_validation_result(
             custom_bucket_histogram(),
             |h| h.positive_spans[0].offset = -1,
             "has a span with a negative offset",

@@ -100,7 +100,7 @@ impl Settings {
     /// Returns the settings version that is mixed into the fingerprints of `batch`. It includes
     /// whether HA deduplication applies, because the same label bytes denote a different series
     /// once the replica label is removed.
-    fn settings_version_for_fingerprints(&self, batch: &WriteBatch) -> u64 {
+    fn settings_version_for_series_cache_keys(&self, batch: &WriteBatch) -> u64 {
         self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))
     }
 
@@ -165,8 +165,8 @@ impl Ingest {
         self.settings.rcu(|settings| {
             let old = &settings.tenants;
             let mut tenant_names = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
-            // A new settings epoch invalidates the whole series cache, so it is incremented only if
-            // label limits or HA labels changed.
+            // Incrementing the version (`epoch`) of the ingestion settings invalidates the whole
+            // series cache, so do it only if label limits or HA labels changed.
             let changed = label_settings(&old.defaults) != label_settings(&tenants.defaults)
                 || tenant_names.any(|name| {
                     label_settings(old.for_tenant(name)) != label_settings(tenants.for_tenant(name))
@@ -204,7 +204,7 @@ impl Ingest {
 
     async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
         if let Some(mark) = batch.scrape {
-            self.targets.lock().add_deferred_metadata(&batch.tenant, mark.target, &mut batch.metadata);
+            self.targets.lock().add_metadata_missed_by_unavailable_shards(&batch.tenant, mark.target, &mut batch.metadata);
         }
 
         let settings = self.settings.load_full();

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_follow_cluster_time_and_retention_floor() {
+    fn accepted_timestamp_bounds_follow_cluster_time_and_retention_floor() {
         let limits = Limits { retention: Duration::from_secs(100), ..Limits::default() };
         assert_eq!(limits.timestamp_bounds(1_000_000), (900_000, 1_600_000));
         let with_min_now = Limits { min_now: 2_000_000, ..limits };

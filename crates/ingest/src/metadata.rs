@@ -16,8 +16,8 @@ use crate::{Ingest, Settings};
 /// The suffixes that a series name may add to the name of its metric family.
 const SERIES_NAME_SUFFIXES: [&str; 6] = ["_total", "_bucket", "_sum", "_count", "_created", "_info"];
 
-/// Maps each metric family that had series sent with full labels, rather than by ref, to whether
-/// any of those series was stored.
+/// Records for each metric family of a write whether any of its series was stored. Covers only
+/// series that were sent to a shard with full labels, rather than by series ref.
 #[derive(Debug, Default)]
 pub(crate) struct StoredFamilies(HashMap<String, bool>);
 

@@ -147,8 +147,8 @@ impl Metrics {
         self.evictions.set(i64::try_from(cache.eviction_count()).unwrap_or(i64::MAX));
     }
 
-    /// Counts the series of a scrape that reused its cached routing plan as `predicted` cache
-    /// lookups.
+    /// Adds `series` to the cache lookup metric with the result `predicted`. That result means that
+    /// a scrape reused its cached routing of series to shards.
     pub(crate) fn count_predicted_series_lookups(&self, series: usize) {
         self.predicted.inc_by(series as u64);
     }

@@ -23,9 +23,9 @@ use crate::{Ingest, Settings, histogram, validate};
 /// The maximum number of characters in an exemplar's labels, counted as in Prometheus.
 const MAX_EXEMPLAR_CHARS: usize = 128;
 
-/// The maximum number of series in one batch to a shard; further series start a new batch. A shard
-/// splits a large batch into several log entries, each of which lists all known series of the
-/// batch, so without this bound the cost of a request would be quadratic.
+/// The maximum number of series in one batch to a shard; further series start a new batch. Without
+/// this bound the cost would be quadratic in the number of series, because a shard splits a large
+/// batch into several log entries and each entry lists all of the batch's existing series.
 pub(crate) const MAX_PART_SERIES: usize = 1 << 15;
 /// The number of samples at which a new batch to the same shard is started. Batches are bounded
 /// because a retry resends a batch from its beginning.
@@ -44,10 +44,10 @@ impl Ingest {
             return Ok(parts);
         }
 
-        let context = self.fingerprinter.fingerprint_context_for_batch(
+        let context = self.fingerprinter.hash_batch_wide_fingerprint_inputs(
             &batch.tenant,
             batch.decode_labels,
-            settings.settings_version_for_fingerprints(batch),
+            settings.settings_version_for_series_cache_keys(batch),
         );
         let fingerprint = |series: &model::seam::BatchSeries| {
             self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(series))
@@ -56,10 +56,10 @@ impl Ingest {
         let mut hits = Vec::with_capacity(fingerprints.len());
         let incarnations = {
             let mut cache = self.cache.lock();
-            cache.update_aging_period(self.clock.monotonic_time());
+            cache.advance_entry_aging_clock(self.clock.monotonic_time());
             let stats = cache.look_up_fingerprints(&fingerprints, map.epoch(), &mut hits);
             self.metrics.record_cache_lookups(&stats, &cache);
-            map.all_shards().into_iter().map(|shard| (shard, cache.series_ref_incarnation(shard))).collect()
+            map.all_shards().into_iter().map(|shard| (shard, cache.leader_incarnation_of_cached_series_refs(shard))).collect()
         };
 
         let now = self.clock.now_ms();
@@ -83,7 +83,7 @@ impl Ingest {
         if let Some(mark) = batch.scrape
             && let Some(scrape_plan) = CachedScrapePlan::new(batch, mark, settings, &map, &parts)
         {
-            self.targets.lock().cache_scrape_plan(&batch.tenant, mark.target, scrape_plan);
+            self.targets.lock().cache_scrape_routing_plan(&batch.tenant, mark.target, scrape_plan);
         }
         Ok(parts)
     }
@@ -97,11 +97,11 @@ impl Ingest {
         map: &ShardMap,
     ) -> Option<Vec<Part>> {
         let mark = batch.scrape?;
-        let scrape_plan = self.targets.lock().cached_scrape_plan(&batch.tenant, mark.target)?;
+        let scrape_plan = self.targets.lock().cached_scrape_routing_plan(&batch.tenant, mark.target)?;
         let parts = scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
-            if parts.iter().any(|part| cache.series_ref_incarnation(part.shard) != part.batch.incarnation) {
+            if parts.iter().any(|part| cache.leader_incarnation_of_cached_series_refs(part.shard) != part.batch.incarnation) {
                 return None;
             }
         }
@@ -253,10 +253,10 @@ impl<'a> Planner<'a> {
     fn validate_and_route_series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
-        let samples = slice_or_empty(&batch.samples, &series.samples);
-        let mut histograms = slice_or_empty(&batch.histograms, &series.histograms);
-        let mut histogram_starts = slice_or_empty(&batch.histogram_starts, &series.histograms);
-        let mut exemplars = slice_or_empty(&batch.exemplars, &series.exemplars);
+        let samples = subslice_or_empty_if_out_of_bounds(&batch.samples, &series.samples);
+        let mut histograms = subslice_or_empty_if_out_of_bounds(&batch.histograms, &series.histograms);
+        let mut histogram_starts = subslice_or_empty_if_out_of_bounds(&batch.histogram_starts, &series.histograms);
+        let mut exemplars = subslice_or_empty_if_out_of_bounds(&batch.exemplars, &series.exemplars);
         let sample_count = samples.len() + histograms.len() + exemplars.len();
         if sample_count == 0 {
             return;
@@ -264,7 +264,7 @@ impl<'a> Planner<'a> {
 
         let (valid_histograms, valid_exemplars);
         if histograms.iter().any(|(_, h)| {
-            histogram::needs_resolution_reduction(h) || histogram::find_validation_error(h).is_some()
+            histogram::needs_histogram_resolution_reduction(h) || histogram::find_histogram_validation_error(h).is_some()
         }) {
             valid_histograms = self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
             (histograms, histogram_starts) = (&valid_histograms.0, &valid_histograms.1);
@@ -280,7 +280,7 @@ impl<'a> Planner<'a> {
             cached: None,
             labels: None,
             samples,
-            starts: slice_or_empty(&batch.starts, &series.samples),
+            starts: subslice_or_empty_if_out_of_bounds(&batch.starts, &series.samples),
             histograms,
             histogram_starts,
             exemplars,
@@ -357,7 +357,7 @@ impl<'a> Planner<'a> {
         let mut valid = Vec::with_capacity(histograms.len());
         let mut valid_starts = Vec::with_capacity(starts.len());
         for (position, (timestamp, histogram)) in histograms.iter().enumerate() {
-            if let Some(problem) = histogram::find_validation_error(histogram) {
+            if let Some(problem) = histogram::find_histogram_validation_error(histogram) {
                 outcome.record_rejection(RejectReason::InvalidHistogram, 1, || {
                     format!(
                         "histogram at {timestamp} of {} {problem}",
@@ -367,8 +367,8 @@ impl<'a> Planner<'a> {
                 continue;
             }
 
-            let kept = if histogram::needs_resolution_reduction(histogram) {
-                Arc::new(histogram::reduce_resolution(histogram))
+            let kept = if histogram::needs_histogram_resolution_reduction(histogram) {
+                Arc::new(histogram::reduce_histogram_resolution(histogram))
             } else {
                 Arc::clone(histogram)
             };
@@ -443,8 +443,8 @@ impl<'a> Planner<'a> {
             });
         }
 
-        // Reset the time range to an empty one, so that the shard map version is looked up again
-        // for the next series.
+        // Invalidate the cached shard map version by emptying its time range, so that the version
+        // is looked up again for the next series.
         self.version_range = TimeRange { after: i64::MAX, until: i64::MIN };
     }
 
@@ -606,7 +606,7 @@ impl<'a> Planner<'a> {
 
 /// Returns `range` of `items`, or an empty slice if it is out of bounds.
 #[inline]
-fn slice_or_empty<'s, T>(items: &'s [T], range: &std::ops::Range<u32>) -> &'s [T] {
+fn subslice_or_empty_if_out_of_bounds<'s, T>(items: &'s [T], range: &std::ops::Range<u32>) -> &'s [T] {
     items.get(range.start as usize..range.end as usize).unwrap_or_default()
 }
 

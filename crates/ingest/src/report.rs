@@ -17,8 +17,8 @@ const MAX_MESSAGES: usize = 5;
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
-    /// The metric families of which at least one series was stored. Collected only when the series
-    /// are sent to the shards before their metadata.
+    /// The metric families of which the shards stored at least one series of this write. Collected
+    /// only if the write's metadata is sent to the shards after its series.
     pub(crate) families: Option<StoredFamilies>,
     messages: Vec<String>,
     examples: BTreeMap<RejectReason, String>,

@@ -16,8 +16,8 @@ pub(crate) struct CachedScrapePlan {
     series: WeakSeriesRef,
     /// The epochs of the ingestion settings and of the shard map when this routing plan was built.
     epochs: (u64, Epoch),
-    /// The time range of the plan's shard map version. Scrapes with a timestamp in this range go to
-    /// the same shards.
+    /// The time range in which the shard map version that this routing plan was built from is
+    /// valid. Scrapes with a timestamp in this range go to the same shards.
     range: TimeRange,
     parts: Vec<CachedPart>,
 }

@@ -1,8 +1,9 @@
 //! Writes a scrape so that only the shards that receive its samples can delay it.
 //!
-//! Other shards may get only metadata, or the scrape mark, which makes them mark vanished series
-//! stale. If such a shard is unavailable, its part is deferred to a later scrape of the target.
-//! Sending it in the background would let newer scrapes overtake the mark.
+//! Other shards may get only metadata, or the scrape mark: a notice that the target was scraped,
+//! which makes them mark its vanished series stale. If such a shard is unavailable, its part is
+//! deferred to a later scrape of the target. Sending it in the background would let newer scrapes
+//! overtake the notice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,8 +45,8 @@ impl SkippedShards {
 }
 
 impl Ingest {
-    /// Commits a scrape of `target` to its shards. If a shard that gets no samples is unavailable,
-    /// its part is deferred to a later scrape.
+    /// Commits a scrape of `target` to its shards. If a shard that would get only metadata or
+    /// staleness updates is unavailable, these are deferred to a later scrape.
     pub(crate) async fn send_scrape(
         &self,
         batch: &WriteBatch,
@@ -56,7 +57,7 @@ impl Ingest {
     ) -> Result<(), Failure> {
         let written: Vec<ShardId> =
             parts.iter().filter(|part| !part.origins.is_empty()).map(|part| part.shard).collect();
-        self.targets.lock().begin_scrape(&batch.tenant, target, &written);
+        self.targets.lock().record_shards_of_pending_scrape(&batch.tenant, target, &written);
 
         // A target's final scrape cannot defer its staleness markers to a later scrape, so it waits
         // for every shard that was available until then.
@@ -89,12 +90,13 @@ impl Ingest {
             deferred.metadata.extend_from_slice(&part.batch.metadata);
         }
 
-        self.targets.lock().commit_scrape(&batch.tenant, target, written, deferred);
+        self.targets.lock().record_shards_of_committed_scrape(&batch.tenant, target, written, deferred);
         Ok(())
     }
 
-    /// Sends a shard only metadata or the scrape mark (which makes it mark vanished series stale),
-    /// with a short timeout. Returns `None` if the shard is being skipped after a failure.
+    /// Sends, with a short timeout, the part of a scrape for a shard that gets none of its samples:
+    /// metadata, or the notice that makes it mark vanished series stale. Returns `None` if the
+    /// shard is being skipped after a failure.
     async fn send_sampleless_scrape_to_shard(
         &self,
         batch: &WriteBatch,

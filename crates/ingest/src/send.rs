@@ -118,7 +118,7 @@ impl Ingest {
         start: Instant,
         permit: &OnceLock<Option<HoldPermit<'a>>>,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
-        let mut timeout = write_timeout(batch, settings);
+        let mut timeout = write_timeout_for_batch_size(batch, settings);
         let mut committed = Vec::new();
         let mut backoff = INITIAL_BACKOFF;
         let mut reservation = None;
@@ -127,13 +127,13 @@ impl Ingest {
         while let Some(part) = pending.pop() {
             let response =
                 timeout_at(start + timeout, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
-            let to_timeout_failure = |_| timeout_error(part.shard, timeout, &last_reason);
+            let to_timeout_failure = |_| shard_write_timeout_error(part.shard, timeout, &last_reason);
             let response = response.map_err(to_timeout_failure)?;
 
             let (retry_reason, cause) = match response {
-                // A write without a fencing token cannot have lost its scrape target to another
-                // node, so `Fenced` means that the shard's epoch changed before the log entry was
-                // applied.
+                // Only scrapes carry a fencing token, which detects that another node took over
+                // their target. For a write without one, `Fenced` therefore means that the shard's
+                // epoch (the version of its key range) changed before the write was applied.
                 Ok(report)
                     if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
@@ -158,7 +158,7 @@ impl Ingest {
                     continue;
                 }
                 Err(ShardWriteError::UnknownRefs) => {
-                    self.cache.lock().invalidate_refs(part.shard);
+                    self.cache.lock().invalidate_series_refs_of_shard(part.shard);
                     self.metrics.record_retry(RetryCause::UnknownRefs);
                     pending.push(replace_refs_with_labels(batch, settings, part)?);
                     continue;
@@ -173,17 +173,19 @@ impl Ingest {
                         format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
                     (reason, RetryCause::WrongOwner)
                 }
-                // A write from an HA standby waits longer than a failover takes, but not as long as
+                // A write from the standby Prometheus of an HA pair waits for the active one's
+                // samples. It may wait longer than a failover takes, but not as long as
                 // Prometheus's default `remote_timeout`.
                 Err(ShardWriteError::NotCovered) => {
-                    // A request in which a relay combined several HA replicas needs no permit to
-                    // wait, because it waits only for a log entry that is already being committed.
+                    // A request in which a relay combined the samples of several HA replicas is
+                    // exempt from the limit on waiting standby requests, because it waits only for
+                    // a log entry that is already being committed.
                     if !part.batch.is_relayed
                         && permit.get_or_init(|| self.held_requests.try_acquire(&batch.tenant)).is_none()
                     {
                         return Err(too_many_waiting_standbys_error());
                     }
-                    timeout = write_timeout(batch, settings) + settings.limits.write_timeout;
+                    timeout = write_timeout_for_batch_size(batch, settings) + settings.limits.write_timeout;
                     (
                         "the active replica of the HA pair has not covered these samples yet".to_owned(),
                         RetryCause::NotCovered,
@@ -210,12 +212,13 @@ impl Ingest {
 
             let retry_at = Instant::now() + backoff;
             if retry_at >= start + timeout {
-                return Err(timeout_error(part.shard, timeout, &retry_reason));
+                return Err(shard_write_timeout_error(part.shard, timeout, &retry_reason));
             }
 
             if reservation.is_none() {
-                // A write from an HA standby routinely waits for seconds, so this shard's share of
-                // the original request counts towards the memory budget too.
+                // A write from the standby of an HA pair routinely waits for seconds and keeps the
+                // original request in memory, so this shard's share of that request counts towards
+                // the memory budget too.
                 let (memory, request) = match cause {
                     RetryCause::NotCovered => (
                         &self.standby_memory,
@@ -261,10 +264,10 @@ impl Ingest {
             return;
         }
 
-        let context = self.fingerprinter.fingerprint_context_for_batch(
+        let context = self.fingerprinter.hash_batch_wide_fingerprint_inputs(
             &batch.tenant,
             batch.decode_labels,
-            settings.settings_version_for_fingerprints(batch),
+            settings.settings_version_for_series_cache_keys(batch),
         );
         let mut updates = Vec::new();
         let entries = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
@@ -293,7 +296,7 @@ impl Ingest {
 
 /// Returns the timeout for writing `batch`. It grows with the size, because a large request takes
 /// long even on healthy shards.
-fn write_timeout(batch: &WriteBatch, settings: &Settings) -> Duration {
+fn write_timeout_for_batch_size(batch: &WriteBatch, settings: &Settings) -> Duration {
     settings.limits.write_timeout + TIMEOUT_PER_MIB * (estimate_request_bytes(batch) >> 20) as u32
 }
 
@@ -312,7 +315,7 @@ fn too_many_waiting_standbys_error() -> Failure {
     )
 }
 
-fn timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
+fn shard_write_timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
     let timeout = timeout.as_secs_f64();
     Failure::unavailable(
         format!("shard {shard} has not committed within the write timeout of {timeout} s: {reason}"),

@@ -9,8 +9,8 @@ use model::{MetricMetadata, ShardId, TenantId};
 use crate::TargetKey;
 use crate::scrape_plan::CachedScrapePlan;
 
-/// The maximum number of tracked scrape targets. Beyond it, all targets are dropped, so the next
-/// scrape of each target sends its scrape mark to all shards.
+/// The maximum number of scrape targets whose shards are tracked. Beyond it, the tracking is reset,
+/// so all shards are notified of each target's next scrape.
 const MAX_TARGETS: usize = 100_000;
 /// The number of scrapes between two sweeps for obsolete cached plans.
 const SWEEP_INTERVAL: u64 = 10_000;
@@ -48,9 +48,9 @@ impl Targets {
         self.by_key.get(&(tenant.clone(), target)).is_some_and(|state| state.deferred.shards.contains(&shard))
     }
 
-    /// Adds to `metadata` the metadata of `target` that an unavailable shard missed, except for
-    /// families that `metadata` already has.
-    pub(crate) fn add_deferred_metadata(
+    /// Adds to `metadata` the metric metadata of the scrape target `target` that a shard missed
+    /// while it was unavailable, except for metric families that `metadata` already has.
+    pub(crate) fn add_metadata_missed_by_unavailable_shards(
         &self,
         tenant: &TenantId,
         target: u64,
@@ -81,7 +81,7 @@ impl Targets {
 
     /// Records that a scrape is about to write series to `shards`. They are assumed to have series
     /// of the target even if the write fails.
-    pub(crate) fn begin_scrape(&mut self, tenant: &TenantId, target: u64, shards: &[ShardId]) {
+    pub(crate) fn record_shards_of_pending_scrape(&mut self, tenant: &TenantId, target: u64, shards: &[ShardId]) {
         if let Some(Target { shards_with_series: touched, .. }) =
             self.by_key.get_mut(&(tenant.clone(), target))
         {
@@ -92,7 +92,7 @@ impl Targets {
     }
 
     /// Caches the routing plan of a scrape of `target`, for its next scrape.
-    pub(crate) fn cache_scrape_plan(&mut self, tenant: &TenantId, target: u64, plan: CachedScrapePlan) {
+    pub(crate) fn cache_scrape_routing_plan(&mut self, tenant: &TenantId, target: u64, plan: CachedScrapePlan) {
         if let Some(state) = self.by_key.get_mut(&(tenant.clone(), target)) {
             state.cached_plan = Some(Arc::new(plan));
         }
@@ -100,7 +100,7 @@ impl Targets {
 
     /// Returns the cached routing plan of `target`, unless a shard outside the plan must be
     /// notified of the scrape.
-    pub(crate) fn cached_scrape_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
+    pub(crate) fn cached_scrape_routing_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
         let Target { shards_with_series: touched, cached_plan: plan, .. } =
             self.by_key.get(&(tenant.clone(), target))?;
         plan.clone().filter(|plan| touched.iter().all(|shard| plan.routes_series_to_shard(*shard)))
@@ -108,7 +108,7 @@ impl Targets {
 
     /// Records that a scrape that wrote series to `shards` is committed. Only these shards and the
     /// `deferred` ones must be notified of the target's next scrape.
-    pub(crate) fn commit_scrape(
+    pub(crate) fn record_shards_of_committed_scrape(
         &mut self,
         tenant: &TenantId,
         target: u64,
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shard_is_notified_of_scrapes_until_one_without_its_series_commits() {
+    fn shard_is_notified_of_scrapes_until_the_target_has_no_series_in_it() {
         let tenant = TenantId::anonymous();
         let owners = [1, 2, 3, 4].map(ShardId);
         let mut targets = Targets::default();
@@ -148,14 +148,14 @@ mod tests {
         };
 
         assert_eq!(ids(&targets), [1, 2, 3, 4]);
-        targets.begin_scrape(&tenant, 7, &[ShardId(2)]);
+        targets.record_shards_of_pending_scrape(&tenant, 7, &[ShardId(2)]);
         assert_eq!(ids(&targets), [1, 2, 3, 4], "the target is not tracked yet");
-        targets.commit_scrape(&tenant, 7, vec![ShardId(2)], Deferred::default());
+        targets.record_shards_of_committed_scrape(&tenant, 7, vec![ShardId(2)], Deferred::default());
         assert_eq!(ids(&targets), [2]);
 
-        targets.begin_scrape(&tenant, 7, &[ShardId(3)]);
+        targets.record_shards_of_pending_scrape(&tenant, 7, &[ShardId(3)]);
         assert_eq!(ids(&targets), [2, 3]);
-        targets.commit_scrape(&tenant, 7, vec![ShardId(3)], Deferred::default());
+        targets.record_shards_of_committed_scrape(&tenant, 7, vec![ShardId(3)], Deferred::default());
         assert_eq!(ids(&targets), [3]);
 
         let other = TenantId::new("other").unwrap();

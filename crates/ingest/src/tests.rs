@@ -215,8 +215,8 @@ impl Fixture {
         self.shards.shards.lock().entry(ShardId(shard)).or_default().faults.extend(faults);
     }
 
-    /// Removes and returns the batches that the shards received, each as (shard, new series, known
-    /// series, samples, whether it has a scrape mark).
+    /// Removes and returns the write batches that the mock shards received, each as (shard, new
+    /// series, series sent by ref, samples, whether it marks the end of a scrape).
     fn take_received_batches(&self) -> Vec<(u32, usize, usize, usize, bool)> {
         let mut shards = self.shards.shards.lock();
         let mut out = Vec::new();
@@ -247,7 +247,7 @@ impl Fixture {
 }
 
 /// Returns the labels of a series with the given metric name and instance.
-fn series_labels(name: &str, instance: &str) -> Labels {
+fn labels_with_name_and_instance(name: &str, instance: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("instance", instance), ("job", "j")]).unwrap()
 }
 
@@ -266,13 +266,13 @@ fn build_write_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
 
 /// Returns a batch with one `up` sample at `timestamp` for each of `n` targets.
 fn batch_of_up_samples(n: usize, timestamp: i64) -> WriteBatch {
-    let series: Vec<Labels> = (0..n).map(|i| series_labels("up", &format!("host-{i}:80"))).collect();
+    let series: Vec<Labels> = (0..n).map(|i| labels_with_name_and_instance("up", &format!("host-{i}:80"))).collect();
     let sample = [(timestamp, 1.0)];
     build_write_batch(&series.iter().map(|labels| (labels.clone(), &sample[..])).collect::<Vec<_>>())
 }
 
 #[tokio::test(start_paused = true)]
-async fn labels_are_sent_to_a_shard_once_and_refs_afterwards() {
+async fn labels_are_sent_to_a_shard_once_and_series_refs_afterwards() {
     let fixture = Fixture::new(Limits::default());
     let report = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
     assert_eq!(report.written.samples, 40);
@@ -322,7 +322,7 @@ async fn labels_are_resent_after_a_leader_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_refs_response_to_a_batch_without_refs_is_an_internal_error() {
+async fn shard_reporting_unknown_series_refs_when_none_were_sent_is_an_internal_error() {
     let fixture = Fixture::new(Limits::default());
     for shard in 1..=4 {
         fixture.inject_faults(shard, [Fault::UnknownRefs]);
@@ -350,7 +350,7 @@ async fn only_the_write_to_the_failed_shard_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_times_out() {
+async fn write_fails_after_its_timeout_if_a_shard_does_not_commit() {
     let limits = Limits { write_timeout: Duration::from_secs(2), ..Limits::default() };
     let fixture = Fixture::new(limits);
     let retryable = Failure::unavailable("no leader", Duration::from_millis(500));
@@ -379,7 +379,7 @@ async fn write_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_retry_delays_and_non_retryable_failures_are_returned_immediately() {
+async fn shard_write_errors_are_returned_immediately_if_not_retryable_or_retry_delay_is_long() {
     for failure in [
         Failure::unavailable("the disk is full", Duration::from_secs(10)),
         Failure::new(Code::Corrupt, "the log is damaged"),
@@ -393,7 +393,7 @@ async fn long_retry_delays_and_non_retryable_failures_are_returned_immediately()
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_have_bounded_memory() {
+async fn shard_write_fails_when_the_retry_buffer_is_full() {
     let limits = Limits { retry_bytes: 100, ..Limits::default() };
     let fixture = Fixture::new(limits);
     fixture.inject_faults(3, [Fault::StoredButFailed]);
@@ -403,7 +403,7 @@ async fn retries_have_bounded_memory() {
 }
 
 /// Returns a shard map with shards 1 to 4 until today, and shards 5 and 6 from tomorrow.
-fn map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
+fn shard_map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
     let tomorrow = topology::day_of_timestamp(NOW) + 1;
     let old = ShardMap::new_with_equal_key_ranges(4).versions()[0].clone();
     let new = vec![KeyRange { first: 0, shard: ShardId(5) }, KeyRange { first: 1 << 63, shard: ShardId(6) }];
@@ -413,8 +413,8 @@ fn map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
 #[tokio::test(start_paused = true)]
 async fn samples_are_routed_by_timestamp() {
     let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
-    let fixture = Fixture::with_shard_map(map_with_new_shards_from_tomorrow(1), limits, true);
-    let labels = series_labels("up", "a:80");
+    let fixture = Fixture::with_shard_map(shard_map_with_new_shards_from_tomorrow(1), limits, true);
+    let labels = labels_with_name_and_instance("up", "a:80");
     let boundary = (topology::day_of_timestamp(NOW) + 1) * DAY_MS;
     let samples = [(boundary - 1, 1.0), (boundary, 2.0), (boundary - 2, 0.5), (boundary + 1, 3.0)];
 
@@ -426,7 +426,7 @@ async fn samples_are_routed_by_timestamp() {
     let shards = fixture.shards.shards.lock();
     for (timestamp, _) in samples {
         let shard =
-            &shards[&ShardId(shard_for_series(&map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
+            &shards[&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
         assert!(shard.stored.contains_key(&(labels.clone(), timestamp)));
     }
     assert_eq!(shards.values().map(|shard| shard.stored.len()).sum::<usize>(), 4);
@@ -438,7 +438,7 @@ async fn write_is_rerouted_by_newer_shard_map() {
     let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), limits, true);
     fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
 
-    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
+    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
     let tomorrow = NOW + DAY_MS;
     let report = fixture.write_batch(batch_of_up_samples(40, tomorrow)).await.unwrap();
     assert_eq!(report.written.samples, 40);
@@ -446,9 +446,9 @@ async fn write_is_rerouted_by_newer_shard_map() {
 
     let shards = fixture.shards.shards.lock();
     for i in 0..40 {
-        let labels = series_labels("up", &format!("host-{i}:80"));
+        let labels = labels_with_name_and_instance("up", &format!("host-{i}:80"));
         let shard =
-            &shards[&ShardId(shard_for_series(&map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
+            &shards[&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
         assert!(shard.stored.contains_key(&(labels, tomorrow)));
     }
 }
@@ -456,16 +456,16 @@ async fn write_is_rerouted_by_newer_shard_map() {
 #[tokio::test(start_paused = true)]
 async fn write_waits_for_newer_shard_map() {
     let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
-    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
+    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
     let publish = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        fixture.shards.routers_map.store(Arc::new(map_with_new_shards_from_tomorrow(2)));
+        fixture.shards.routers_map.store(Arc::new(shard_map_with_new_shards_from_tomorrow(2)));
     };
     let (report, ()) = tokio::join!(fixture.write_batch(batch_of_up_samples(40, NOW)), publish);
     assert_eq!(report.unwrap().written.samples, 40);
 
     let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
-    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
+    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
     let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
     assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
 }
@@ -476,11 +476,11 @@ fn set_max_label_names(fixture: &Fixture, max_label_names: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_series_do_not_affect_valid_ones() {
+async fn invalid_series_in_a_write_batch_do_not_affect_valid_ones() {
     let limits = Limits { retention: Duration::from_secs(3_600), ..Limits::default() };
     let fixture = Fixture::new(limits);
     set_max_label_names(&fixture, 3);
-    let good = series_labels("up", "a:80");
+    let good = labels_with_name_and_instance("up", "a:80");
     let over_limit = Labels::from_pairs([("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
     let nameless = Labels::from_pairs([("a", "1")]).unwrap();
     fixture.write_batch(build_write_batch(&[(good.clone(), &[(NOW, 1.0)])])).await.unwrap();
@@ -531,7 +531,7 @@ async fn invalid_series_do_not_affect_valid_ones() {
 async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check() {
     let fixture = Fixture::new(Limits::default());
     fixture.ingest.set_ha_config(&HaConfig { enabled: true, ..HaConfig::default() });
-    let sent = series_labels("m", "a:80").with_label("twin", "0");
+    let sent = labels_with_name_and_instance("m", "a:80").with_label("twin", "0");
     let write = async |ha_replica_label: Option<&str>| {
         let ha_replica_label = ha_replica_label.map(str::to_owned);
         let max_label_names = sent.len() as u64 - 1;
@@ -543,14 +543,14 @@ async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check()
     };
 
     assert!(write(Some("twin")).await);
-    assert_eq!(Vec::from_iter(fixture.stored_samples().into_keys()), [(series_labels("m", "a:80"), NOW)]);
+    assert_eq!(Vec::from_iter(fixture.stored_samples().into_keys()), [(labels_with_name_and_instance("m", "a:80"), NOW)]);
     assert!(!write(None).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_limits_apply_to_cached_series() {
+async fn changed_label_limits_apply_to_series_in_the_ingest_cache() {
     let fixture = Fixture::new(Limits::default());
-    let sample_at = |timestamp| build_write_batch(&[(series_labels("m", "a:80"), &[(timestamp, 1.0)])]);
+    let sample_at = |timestamp| build_write_batch(&[(labels_with_name_and_instance("m", "a:80"), &[(timestamp, 1.0)])]);
     fixture.write_batch(sample_at(NOW)).await.unwrap();
     set_max_label_names(&fixture, 2);
     let report = fixture.write_batch(sample_at(NOW + 1)).await.unwrap();
@@ -558,9 +558,9 @@ async fn changed_limits_apply_to_cached_series() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn histograms_and_exemplars_are_checked_and_routed() {
+async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() {
     let fixture = Fixture::new(Limits::default());
-    let mut request = build_write_batch(&[(series_labels("h", "a:80"), &[])]);
+    let mut request = build_write_batch(&[(labels_with_name_and_instance("h", "a:80"), &[])]);
     let good = Histogram { integer: true, ..Histogram::default() };
     let bad = Histogram { schema: 60, ..Histogram::default() };
     request.histograms = vec![(NOW, Arc::new(good)), (NOW + 1, Arc::new(bad))];
@@ -589,7 +589,7 @@ async fn histograms_and_exemplars_are_checked_and_routed() {
 async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {
-        let labels: Vec<Labels> = series.iter().map(|instance| series_labels("up", instance)).collect();
+        let labels: Vec<Labels> = series.iter().map(|instance| labels_with_name_and_instance("up", instance)).collect();
         let samples = [(timestamp, 1.0)];
         let mut request = build_write_batch(
             &labels.iter().map(|labels| (labels.clone(), &samples[..])).collect::<Vec<_>>(),
@@ -608,7 +608,7 @@ async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_tar
     let map = ShardMap::new_with_equal_key_ranges(4);
     let host_on_shard = |wanted: u32| {
         let mut hosts = (0..).map(|index| format!("h{index}"));
-        hosts.find(|host| shard_for_series(&map, &series_labels("up", host), NOW) == wanted).unwrap()
+        hosts.find(|host| shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted).unwrap()
     };
     let host_on_shard_2 = host_on_shard(2);
     let host_on_shard_3 = host_on_shard(3);
@@ -640,7 +640,7 @@ async fn staleness_tracking_exemption_is_kept_per_series() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_goes_to_the_shard_of_its_family() {
+async fn metric_metadata_is_routed_to_a_shard_by_its_family_name() {
     let fixture = Fixture::new(Limits::default());
     let mut request = build_write_batch(&[]);
     let families = ["up", "x_total", "y", "z", "q", ""];
@@ -723,7 +723,7 @@ proptest! {
 
             for (round, (samples, faults, restarts)) in rounds.iter().enumerate() {
                 if round == grow_at {
-                    *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
+                    *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
                 }
                 for shard in restarts {
                     fixture.shards.shards.lock().entry(ShardId(*shard)).or_default().restart_leader();
@@ -739,7 +739,7 @@ proptest! {
                         // map version only takes effect at a boundary that no accepted sample has
                         // passed.
                         let timestamp = if round < grow_at { NOW - time * 1_000 } else { NOW + time * DAY_MS / 2 };
-                        (series_labels("up", &format!("h{host}")), [(timestamp, *value as f64)])
+                        (labels_with_name_and_instance("up", &format!("h{host}")), [(timestamp, *value as f64)])
                     })
                     .collect();
                 for (labels, samples) in &series {

@@ -51,14 +51,14 @@ impl Digest {
             }
     }
 
-    /// Returns a hash of the values of each label, for [`Digest::changes_since`].
-    pub fn label_hashes(&self) -> BTreeMap<String, u64> {
+    /// Returns a hash of the values of each label, for [`Digest::label_value_changes_since`].
+    pub fn value_hash_per_label(&self) -> BTreeMap<String, u64> {
         self.0.iter().map(|(name, values)| (name.clone(), hash_values(values))).collect()
     }
 
     /// Returns the changes that turn a digest with `previous_hashes` into this one. A removed label
     /// has an empty set of values.
-    pub fn changes_since(mut self, previous_hashes: &BTreeMap<String, u64>) -> Self {
+    pub fn label_value_changes_since(mut self, previous_hashes: &BTreeMap<String, u64>) -> Self {
         for name in previous_hashes.keys() {
             self.add_label_values(name.clone(), Some(BTreeSet::new()));
         }
@@ -66,7 +66,7 @@ impl Digest {
         self
     }
 
-    /// Updates the digest with the changes that [`Digest::changes_since`] returned.
+    /// Updates the digest with the changes that [`Digest::label_value_changes_since`] returned.
     pub fn apply_label_value_changes(&mut self, changes: Self) {
         self.0.extend(changes.0);
         self.0.retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
@@ -93,7 +93,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn incrementally_updated_digest_rules_out_exactly_the_absent_values(
+        fn incrementally_updated_label_digest_rules_out_exactly_the_absent_label_values(
             states in vec(vec(btree_map("[a-c]", "[x-z]{1,2}", 0..3), 0..4), 1..5),
             name in "[a-d]",
             op in prop::sample::select(vec![Equal, NotEqual, Regex, NotRegex]),
@@ -104,9 +104,9 @@ mod tests {
             for series in states {
                 let mut current = Digest::default();
                 series.iter().flatten().for_each(|(name, value)| current.add_label_values(name.clone(), Some([value.clone()].into())));
-                incremental.apply_label_value_changes(current.clone().changes_since(&incremental.label_hashes()));
+                incremental.apply_label_value_changes(current.clone().label_value_changes_since(&incremental.value_hash_per_label()));
                 prop_assert_eq!(&incremental, &current);
-                prop_assert_eq!(current.changes_since(&incremental.label_hashes()), Digest::default());
+                prop_assert_eq!(current.label_value_changes_since(&incremental.value_hash_per_label()), Digest::default());
                 let found = series.iter().any(|labels| matcher.matches(labels.get(&name).map_or("", String::as_str)));
                 prop_assert_eq!(incremental.may_match(&matcher), found || matcher.matches_empty());
             }
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_with_too_many_values_may_match_any_value() {
+    fn label_digest_matches_any_value_of_a_label_with_too_many_values() {
         let mut digest = Digest::default();
         (0..1_002).for_each(|n| digest.add_label_values("pod".into(), Some([n.to_string()].into())));
         assert_eq!(digest.0["pod"], None);

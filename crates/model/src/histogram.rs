@@ -8,7 +8,7 @@ mod bounds;
 
 use std::sync::Arc;
 
-pub use bounds::exponential_bound;
+pub use bounds::exponential_bucket_upper_bound;
 
 /// The schema number of histograms with custom bucket boundaries.
 pub const CUSTOM_BUCKETS_SCHEMA: i8 = -53;

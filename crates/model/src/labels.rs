@@ -100,8 +100,9 @@ impl Labels {
 
     /// Builds a label set from its canonical encoding, after validating `bytes`.
     pub fn from_canonical_bytes(bytes: &[u8]) -> Result<Self, LabelError> {
-        // The whole buffer is valid UTF-8 unless a length takes two bytes. Validating it at once is
-        // much faster than validating each string.
+        // Try to validate the whole buffer as UTF-8 at once, which is much faster than validating
+        // each string. This succeeds for valid labels as long as every length prefix is a single
+        // (ASCII) byte.
         let text = std::str::from_utf8(bytes).unwrap_or_default();
         let mut offset = 0;
         let mut previous: Option<&str> = None;
@@ -290,8 +291,8 @@ impl<'a> IntoIterator for &'a Labels {
 #[derive(Clone, Debug)]
 pub struct LabelsIter<'a> {
     bytes: &'a [u8],
-    /// `bytes` as a string if it is all valid UTF-8, as it is while every length takes one byte;
-    /// otherwise empty. Saves validating each string separately.
+    /// The encoded labels as one string, which saves validating each name and value as UTF-8. Empty
+    /// if `bytes` is not valid UTF-8, which can happen when a length prefix takes several bytes.
     text: &'a str,
     offset: usize,
 }
@@ -418,8 +419,8 @@ fn take_length_prefixed_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
-/// Validates and consumes the label name or value at `offset`. `validated` is either `bytes` as a
-/// string, or empty.
+/// Validates and consumes the label name or value at `offset`. `validated` is all of `bytes` as a
+/// string if that is known to be valid UTF-8, and empty otherwise.
 fn take_length_prefixed_str<'a>(
     bytes: &'a [u8],
     validated: &'a str,
@@ -456,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_are_sorted_and_empty_values_dropped() {
+    fn labels_are_sorted_by_name_and_empty_values_are_dropped() {
         let labels = Labels::from_pairs([("job", "a"), ("__name__", "up"), ("zone", "")]).unwrap();
         assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "up"), ("job", "a")]);
         assert_eq!(labels.metric_name(), "up");
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_and_empty_names_and_bad_bytes_are_errors() {
+    fn duplicate_or_empty_label_names_and_malformed_encodings_are_rejected() {
         assert_eq!(Labels::from_pairs([("a", "1"), ("a", "2")]), Err(LabelError::Duplicate("a".into())));
         assert_eq!(Labels::from_pairs([("", "1")]), Err(LabelError::EmptyName));
         assert_eq!(Labels::from_canonical_bytes(&[3, b'a']), Err(LabelError::Truncated(0)));

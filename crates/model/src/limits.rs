@@ -181,7 +181,7 @@ impl LimitTable {
 
     /// Returns the text by which nodes compare their limits. It omits keys that older nodes lack
     /// while these are unset, so that a rolling upgrade is not reported as drift.
-    pub fn drift_comparison_text(&self) -> String {
+    pub fn format_for_config_drift_detection(&self) -> String {
         let Self { defaults, overrides } = self;
         let overrides: Vec<String> = overrides
             .iter()
@@ -195,7 +195,8 @@ impl LimitTable {
     }
 }
 
-/// Formats one tenant's limits for [`LimitTable::drift_comparison_text`]. Nodes of other versions compute
+/// Formats one tenant's limits for [`LimitTable::format_for_config_drift_detection`]. Nodes of
+/// other versions compute the same text, so the field names in it must not change.
 /// the same text, so the field names in it must not change.
 fn format_comparable_limits(limits: &TenantLimits) -> String {
     let TenantLimits {
@@ -265,7 +266,7 @@ mod tests {
             max_label_names: 0, max_label_name_length: 0, max_label_value_length: 0, max_rule_groups: 2000, \
             max_rules_per_group: 2000, min_rule_interval: 1000, max_alerts: None, max_silences: None, \
             allowed_receiver_networks: [] }, overrides: {} }";
-        assert_eq!(LimitTable::default().drift_comparison_text(), expected);
+        assert_eq!(LimitTable::default().format_for_config_drift_detection(), expected);
     }
 
     #[test]
@@ -321,6 +322,6 @@ mod tests {
             max_rules_per_group: 17, min_rule_interval: 18, max_alerts: Some(19), max_silences: Some(20), \
             allowed_receiver_networks: [(10.0.0.0, 8), (fd00::, 16)] }";
         let expected = format!("LimitTable {{ defaults: {text}, overrides: {{t: {text}, u: {text}}} }}");
-        assert_eq!(table.drift_comparison_text(), expected);
+        assert_eq!(table.format_for_config_drift_detection(), expected);
     }
 }

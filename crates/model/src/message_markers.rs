@@ -3,16 +3,17 @@
 //!
 //! Nodes, regions and command-line clients of other versions send and match the same texts, so they must not be reworded.
 
-/// Marks the error of a node that has no handler for a coordination request, usually because it
-/// runs an earlier version.
+/// A substring that identifies the error of a node that has no handler for a coordination request,
+/// usually because it runs an earlier version.
 pub const NO_RESPONDER: &str = "answers nothing about";
-/// In an error message, precedes the version of a query fragment or partial result that a node
-/// cannot decode.
+/// The text that precedes the version number in the error for a query fragment or partial result
+/// whose encoding version a node cannot decode.
 pub const UNSUPPORTED_VERSION: &str = " version ";
-/// In a message, follows the number of samples that a node must send by remote write before it can
-/// be drained.
+/// The text that follows the number in a message about how many samples a node must still send by
+/// remote write before it can be drained.
 pub const UNSENT_SAMPLES: &str = " samples to send to remote write";
-/// Marks the cluster status notices about replicas that fit on no disk.
+/// A substring that identifies the cluster status messages about replicas for which no node has
+/// enough disk space.
 pub const WAITING_FOR_SPACE: &str = "waiting for space";
 /// Marks the error of a remote read that would return too many samples. Prometheus uses the same
 /// words.

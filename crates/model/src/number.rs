@@ -25,19 +25,19 @@ pub enum NumberError {
 /// `FormatFloat(v, 'f', -1, 64)`): `1`, `0.1`, `+Inf`, `-Inf`, `NaN`, `-0`.
 pub fn format_float(value: f64) -> String {
     let mut out = String::new();
-    push_float(&mut out, value);
+    append_formatted_float(&mut out, value);
     out
 }
 
 /// Appends `value` in the format of [`format_float`].
-pub fn push_float(out: &mut String, value: f64) {
-    if push_if_non_finite(out, value) {
+pub fn append_formatted_float(out: &mut String, value: f64) {
+    if append_float_if_non_finite(out, value) {
         return;
     }
     // Most printed values are integers that a float represents exactly, and integers print much
     // faster.
     if value.abs() < 1e15 && value.trunc() == value && (value != 0.0 || value.is_sign_positive()) {
-        push_integer(out, value as i64);
+        append_decimal_integer(out, value as i64);
         return;
     }
     if value == 0.0 {
@@ -45,7 +45,7 @@ pub fn push_float(out: &mut String, value: f64) {
         return;
     }
 
-    let (digits, point) = shortest_digits(out, value);
+    let (digits, point) = shortest_round_trip_float_digits(out, value);
     let digits = digits.as_slice();
     let text = |part: &[u8]| std::str::from_utf8(part).unwrap_or_default().to_owned();
     match usize::try_from(point) {
@@ -69,7 +69,7 @@ pub fn push_float(out: &mut String, value: f64) {
 /// Returns the shortest digits that parse back to the finite `value`, and the position of the
 /// decimal point among them. Like Go, it picks the nearest candidate and rounds half to even.
 /// Appends the sign to `out`.
-fn shortest_digits(out: &mut String, value: f64) -> (Vec<u8>, i32) {
+fn shortest_round_trip_float_digits(out: &mut String, value: f64) -> (Vec<u8>, i32) {
     if value.is_sign_negative() {
         out.push('-');
     }
@@ -91,45 +91,45 @@ fn shortest_digits(out: &mut String, value: f64) -> (Vec<u8>, i32) {
 
 /// Appends `value` as upstream's HTTP API prints sample values: as [`format_float`], but with an exponent
 /// below 1e-6 and from 1e21 (Go's `'e'`: at least two digits in the exponent).
-pub fn push_api_float(out: &mut String, value: f64) {
+pub fn append_float_in_api_format(out: &mut String, value: f64) {
     let magnitude = value.abs();
     if magnitude != 0.0 && magnitude.is_finite() && !(1e-6..1e21).contains(&magnitude) {
-        push_scientific(out, value);
+        append_float_in_scientific_notation(out, value);
     } else {
-        push_float(out, value);
+        append_formatted_float(out, value);
     }
 }
 
 /// Formats `value` in Go's `'g'` layout with the shortest exact digits
 /// (`FormatFloat(v, 'g', -1, 64)`, also `%v`), which uses an exponent below 1e-4 and from 1e6. The
 /// exposition formats use this layout.
-pub fn format_float_g(value: f64) -> String {
+pub fn format_float_in_go_g_format(value: f64) -> String {
     let mut out = String::new();
-    push_float_g(&mut out, value);
+    append_float_in_go_g_format(&mut out, value);
     out
 }
 
-/// Appends `value` in the format of [`format_float_g`].
-pub fn push_float_g(out: &mut String, value: f64) {
+/// Appends `value` in the format of [`format_float_in_go_g_format`].
+pub fn append_float_in_go_g_format(out: &mut String, value: f64) {
     let magnitude = value.abs();
     if magnitude != 0.0 && magnitude.is_finite() && !(1e-4..1e6).contains(&magnitude) {
-        push_scientific(out, value);
+        append_float_in_scientific_notation(out, value);
     } else {
-        push_float(out, value);
+        append_formatted_float(out, value);
     }
 }
 
 /// Formats `value` with `decimals` digits after the point (Go: `%.3f`), rounding the exact decimal
 /// expansion half to even.
-pub fn format_fixed(value: f64, decimals: usize) -> String {
+pub fn format_float_with_fixed_decimals(value: f64, decimals: usize) -> String {
     let mut out = String::new();
-    if !push_if_non_finite(&mut out, value) {
+    if !append_float_if_non_finite(&mut out, value) {
         let _ = write!(out, "{value:.decimals$}");
     }
     out
 }
 
-fn push_if_non_finite(out: &mut String, value: f64) -> bool {
+fn append_float_if_non_finite(out: &mut String, value: f64) -> bool {
     if value.is_finite() {
         return false;
     }
@@ -142,8 +142,8 @@ fn push_if_non_finite(out: &mut String, value: f64) -> bool {
 }
 
 /// Appends a finite number in Go's `'e'` layout: `1.5e+21`, `1e-07`.
-fn push_scientific(out: &mut String, value: f64) {
-    let (digits, point) = shortest_digits(out, value);
+fn append_float_in_scientific_notation(out: &mut String, value: f64) {
+    let (digits, point) = shortest_round_trip_float_digits(out, value);
     for (index, digit) in digits.into_iter().enumerate() {
         if index == 1 {
             out.push('.');
@@ -156,10 +156,10 @@ fn push_scientific(out: &mut String, value: f64) {
     if exponent.unsigned_abs() < 10 {
         out.push('0');
     }
-    push_integer(out, i64::from(exponent.unsigned_abs()));
+    append_decimal_integer(out, i64::from(exponent.unsigned_abs()));
 }
 
-fn push_integer(out: &mut String, value: i64) {
+fn append_decimal_integer(out: &mut String, value: i64) {
     let mut buffer = [0u8; 20];
     let mut start = buffer.len();
     let mut rest = value.unsigned_abs();
@@ -241,7 +241,7 @@ pub fn parse_int_with_base_prefix(text: &str) -> Option<i64> {
         has_digit = true;
     }
 
-    if !has_digit || (digits.len() < text.len() || text.contains('_')) && !has_valid_separators(unsigned) {
+    if !has_digit || (digits.len() < text.len() || text.contains('_')) && !has_valid_digit_separators(unsigned) {
         return None;
     }
     if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }
@@ -257,7 +257,7 @@ fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
 
     let stripped;
     let plain = if unsigned.contains('_') {
-        if !has_valid_separators(unsigned) {
+        if !has_valid_digit_separators(unsigned) {
             return Err(NumberError::Syntax);
         }
         stripped = unsigned.replace('_', "");
@@ -281,7 +281,7 @@ fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
 }
 
 /// Whether every `_` is between digits, as Go requires. A base prefix counts as a digit.
-fn has_valid_separators(unsigned: &str) -> bool {
+fn has_valid_digit_separators(unsigned: &str) -> bool {
     let bytes = unsigned.as_bytes();
     let mut start = 0;
     let mut is_hex = false;
@@ -338,12 +338,12 @@ fn parse_hex_float(text: &str) -> Result<f64, NumberError> {
     // Exponents far outside the range of floats all give the same result, so they can be clamped.
     let magnitude: i64 = digits.parse::<i64>().unwrap_or(i64::MAX).min(1 << 40);
     exponent += if exponent_text.starts_with('-') { -magnitude } else { magnitude };
-    Ok(round_to_float(mantissa, exponent, is_truncated))
+    Ok(round_mantissa_and_exponent_to_float(mantissa, exponent, is_truncated))
 }
 
 /// Returns `mantissa × 2^exponent` rounded half to even. `is_truncated` means that non-zero bits
 /// below the mantissa were dropped.
-fn round_to_float(mantissa: u64, exponent: i64, is_truncated: bool) -> f64 {
+fn round_mantissa_and_exponent_to_float(mantissa: u64, exponent: i64, is_truncated: bool) -> f64 {
     if mantissa == 0 {
         return 0.0;
     }
@@ -384,9 +384,9 @@ mod tests {
     fn floats_are_formatted_as_in_go() {
         let check = |value: f64, f: &str, api: &str, g: &str| {
             let mut text = String::new();
-            push_api_float(&mut text, value);
+            append_float_in_api_format(&mut text, value);
             assert_eq!(
-                (format_float(value).as_str(), text.as_str(), format_float_g(value).as_str()),
+                (format_float(value).as_str(), text.as_str(), format_float_in_go_g_format(value).as_str()),
                 (f, api, g)
             );
         };
@@ -405,8 +405,8 @@ mod tests {
         check(123_456.5, "123456.5", "123456.5", "123456.5");
         check(1.5e21, "1500000000000000000000", "1.5e+21", "1.5e+21");
         check(-1e-120, &format!("-0.{}1", "0".repeat(119)), "-1e-120", "-1e-120");
-        assert_eq!(format_fixed(1603774568.0, 3), "1603774568.000");
-        assert_eq!(format_fixed(f64::INFINITY, 6), "+Inf");
+        assert_eq!(format_float_with_fixed_decimals(1603774568.0, 3), "1603774568.000");
+        assert_eq!(format_float_with_fixed_decimals(f64::INFINITY, 6), "+Inf");
     }
 
     #[test]
@@ -497,8 +497,8 @@ mod tests {
             let value = f64::from_bits(bits);
             prop_assume!(!value.is_nan());
             let mut api = String::new();
-            push_api_float(&mut api, value);
-            for text in [format_float(value), format_float_g(value), api] {
+            append_float_in_api_format(&mut api, value);
+            for text in [format_float(value), format_float_in_go_g_format(value), api] {
                 prop_assert_eq!(parse_float(&text).unwrap().to_bits(), bits);
             }
         }

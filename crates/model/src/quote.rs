@@ -6,14 +6,14 @@ use crate::regex::is_printable;
 
 /// Returns `text` in double quotes with Go's escapes (`strconv.Quote`). Printable characters are
 /// unchanged.
-pub fn quote(text: &str) -> String {
+pub fn quote_go_string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
-    push_quoted(&mut out, text);
+    push_go_quoted_string(&mut out, text);
     out
 }
 
-/// Appends `text` to `out`, quoted as by [`quote`].
-pub fn push_quoted(out: &mut String, text: &str) {
+/// Appends `text` to `out`, in double quotes with Go's escapes (`strconv.Quote`).
+pub fn push_go_quoted_string(out: &mut String, text: &str) {
     out.push('"');
     text.chars().for_each(|c| push_escaped_char(out, c, '"', false));
     out.push('"');
@@ -30,7 +30,8 @@ pub fn escape_for_terminal(text: &str) -> String {
     out
 }
 
-/// Like [`quote`], for bytes. Bytes that are not valid UTF-8 become `\xNN`.
+/// Returns the bytes in double quotes with Go's escapes (`strconv.Quote`). Bytes that are not valid
+/// UTF-8 become `\xNN`.
 pub fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
@@ -47,12 +48,12 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
 
 /// Returns `c` in single quotes with Go's escapes (`strconv.QuoteRune`).
 pub fn quote_char(c: char) -> String {
-    quote_with_delimiter(c.encode_utf8(&mut [0; 4]), '\'', false)
+    quote_go_string_with_delimiter(c.encode_utf8(&mut [0; 4]), '\'', false)
 }
 
 /// Returns `text` between two `quote` characters. With `ascii`, all non-ASCII characters are
 /// escaped.
-pub fn quote_with_delimiter(text: &str, quote: char, ascii: bool) -> String {
+pub fn quote_go_string_with_delimiter(text: &str, quote: char, ascii: bool) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push(quote);
     for c in text.chars() {
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn quoting_matches_go() {
+    fn string_quoting_matches_go_strconv() {
         for (text, quoted) in [
             ("", r#""""#),
             ("a\"b\\c", r#""a\"b\\c""#),
@@ -110,7 +111,7 @@ mod tests {
             ("é 温 ö o\u{308}", "\"é 温 ö o\u{308}\""),
             ("\u{a0}\u{feff}\u{10ffff}", r#""\u00a0\ufeff\U0010ffff""#),
         ] {
-            assert_eq!(quote(text), quoted);
+            assert_eq!(quote_go_string(text), quoted);
         }
         assert_eq!(quote_bytes(b"a\xc5z"), r#""a\xc5z""#);
         assert_eq!(quote_char('\''), r"'\''");

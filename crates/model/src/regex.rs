@@ -65,13 +65,13 @@ enum Engine {
 impl Regex {
     /// Compiles `pattern` anchored at both ends, for matching and captures.
     pub fn compile_anchored(pattern: &str) -> Result<Self, RegexError> {
-        let tree = syntax::parse(pattern)?;
-        let engine = regex::RegexBuilder::new(&translate::to_anchored_pattern(&tree, false))
+        let tree = syntax::parse_go_regex(pattern)?;
+        let engine = regex::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, false))
             .size_limit(SIZE_LIMIT)
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
             .build()
-            .map_err(|error| convert_compile_error(&error, pattern))?;
+            .map_err(|error| convert_regex_compile_error(&error, pattern))?;
         Ok(Self {
             plan: Arc::new(plan::choose_regex_matching_strategy(&tree)),
             engine: Arc::new(Engine::Text(engine)),
@@ -82,17 +82,17 @@ impl Regex {
     /// returns `None`. Patterns that a fast path can match are not compiled, which saves most of
     /// the time and allows large sets of literals.
     pub fn compile_without_captures(pattern: &str) -> Result<Self, RegexError> {
-        if let Some(cached) = cache::get(pattern) {
+        if let Some(cached) = cache::get_cached_regex(pattern) {
             return Ok(cached);
         }
 
-        let tree = syntax::parse(pattern)?;
+        let tree = syntax::parse_go_regex(pattern)?;
         let plan = Arc::new(plan::choose_regex_matching_strategy(&tree));
         if !plan.needs_regex_engine() {
             return Ok(Self { plan, engine: Arc::new(Engine::None) });
         }
 
-        let mut builder = regex::bytes::RegexBuilder::new(&translate::to_anchored_pattern(&tree, true));
+        let mut builder = regex::bytes::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, true));
         let mut build = |size, dfa_size| {
             let engine = builder.size_limit(size).dfa_size_limit(dfa_size).nest_limit(NEST_LIMIT).build()?;
             Ok(Self { plan: Arc::clone(&plan), engine: Arc::new(Engine::Bytes(engine)) })
@@ -101,10 +101,10 @@ impl Regex {
         if pattern.len() <= cache::MAX_PATTERN_BYTES
             && let Ok(small) = build(cache::SIZE_LIMIT, cache::DFA_SIZE_LIMIT)
         {
-            cache::insert(pattern, &small);
+            cache::insert_regex_into_cache(pattern, &small);
             return Ok(small);
         }
-        build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| convert_compile_error(&error, pattern))
+        build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| convert_regex_compile_error(&error, pattern))
     }
 
     /// Compiles `pattern` like Go's `regexp.Compile`: it matches anywhere in a text, and `.` does
@@ -112,14 +112,14 @@ impl Regex {
     pub fn compile_unanchored(pattern: &str) -> Result<regex::Regex, RegexError> {
         // Parse the pattern alone first, so that an unbalanced parenthesis cannot close the
         // enclosing group.
-        syntax::parse(pattern)?;
-        let tree = syntax::parse(&format!("(?-s:{pattern})"))?;
-        regex::RegexBuilder::new(&translate::to_unanchored_pattern(&tree))
+        syntax::parse_go_regex(pattern)?;
+        let tree = syntax::parse_go_regex(&format!("(?-s:{pattern})"))?;
+        regex::RegexBuilder::new(&translate::to_unanchored_regex_pattern(&tree))
             .size_limit(SIZE_LIMIT)
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
             .build()
-            .map_err(|error| convert_compile_error(&error, pattern))
+            .map_err(|error| convert_regex_compile_error(&error, pattern))
     }
 
     /// Whether the whole of `text` matches the regular expression.
@@ -158,7 +158,7 @@ impl Regex {
     }
 }
 
-fn convert_compile_error(error: &regex::Error, pattern: &str) -> RegexError {
+fn convert_regex_compile_error(error: &regex::Error, pattern: &str) -> RegexError {
     match error {
         regex::Error::CompiledTooBig(_) => RegexError::new("expression too large", pattern),
         other => RegexError(format!("error parsing regexp: {other}")),

@@ -307,7 +307,7 @@ impl Rule {
 
 /// Applies `rules` in order. Returns false, and skips the remaining rules, if the label set is
 /// dropped.
-pub fn relabel(rules: &[Rule], labels: &mut LabelsBuilder) -> bool {
+pub fn apply_relabel_rules(rules: &[Rule], labels: &mut LabelsBuilder) -> bool {
     rules.iter().all(|rule| rule.apply_to_labels(labels))
 }
 
@@ -324,7 +324,7 @@ fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), Rel
     }
 
     let is_target_valid = match action {
-        Action::Replace if target.contains('$') => is_valid_name_template(target, scheme),
+        Action::Replace if target.contains('$') => is_valid_label_name_template(target, scheme),
         Action::Replace | Action::HashMod => scheme.is_valid_label_name(target),
         _ => !action.has_literal_target_label() || scheme.is_valid_label_name(target),
     };
@@ -336,7 +336,7 @@ fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), Rel
     if action.has_literal_target_label() && !has_default_replacement {
         return Err(RelabelError::ReplacementSet(action));
     }
-    if action == Action::LabelMap && !is_valid_name_template(&config.replacement, scheme) {
+    if action == Action::LabelMap && !is_valid_label_name_template(&config.replacement, scheme) {
         return Err(RelabelError::BadReplacement(action, config.replacement.clone()));
     }
 
@@ -355,7 +355,7 @@ fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), Rel
 }
 
 /// Whether a template can produce valid label names. With UTF-8 names, any non-empty template can.
-fn is_valid_name_template(template: &str, scheme: NameScheme) -> bool {
+fn is_valid_label_name_template(template: &str, scheme: NameScheme) -> bool {
     if scheme == NameScheme::Utf8 {
         return !template.is_empty();
     }

@@ -12,6 +12,6 @@ pub const SCOPE_LABEL: &str = "__scope__";
 pub const GLOBAL: &str = "global";
 
 /// Whether a series or an alert comes from a global rule.
-pub fn is_global(labels: &Labels) -> bool {
+pub fn has_global_rule_scope_label(labels: &Labels) -> bool {
     labels.get(SCOPE_LABEL) == Some(GLOBAL)
 }

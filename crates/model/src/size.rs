@@ -4,7 +4,7 @@
 
 /// Parses a size in bytes from numbers with units: `10MB`, `1GiB512KiB`, `0`. All units are powers
 /// of 1024. Only 0 may omit the unit.
-pub fn parse(text: &str) -> Result<u64, String> {
+pub fn parse_byte_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("units: invalid {text:?}");
     let mut rest = text.trim();
     if rest.is_empty() {
@@ -41,7 +41,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a size with the largest unit that divides it.
-pub fn format(bytes: u64) -> String {
+pub fn format_byte_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let step =
         (1..units.len()).rev().find(|i| bytes > 0 && bytes.is_multiple_of(1u64 << (10 * i))).unwrap_or(0);
@@ -61,15 +61,15 @@ mod tests {
             ("1.5KB", 1536),
             ("100B", 100),
         ] {
-            assert_eq!(parse(text), Ok(bytes), "{text}");
+            assert_eq!(parse_byte_size(text), Ok(bytes), "{text}");
         }
 
         for bad in ["", "100", "MB", "1XB", "-1MB", "1e300GB", "99999999999EB"] {
-            assert!(parse(bad).is_err(), "{bad}");
+            assert!(parse_byte_size(bad).is_err(), "{bad}");
         }
 
-        assert_eq!(format(10 << 20), "10MiB");
-        assert_eq!(format(1500), "1500B");
-        assert_eq!(format(0), "0B");
+        assert_eq!(format_byte_size(10 << 20), "10MiB");
+        assert_eq!(format_byte_size(1500), "1500B");
+        assert_eq!(format_byte_size(0), "0B");
     }
 }

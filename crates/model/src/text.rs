@@ -31,7 +31,7 @@ pub enum TextError {
 }
 
 /// Decodes `bytes` as text and removes the byte-order mark.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+pub fn decode_utf8_or_utf16_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_le_bytes)?),
         [0xfe, 0xff, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_be_bytes)?),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_utf8_and_utf16_with_byte_order_mark_are_decoded() {
+    fn text_files_decode_only_as_utf8_or_as_utf16_with_byte_order_mark() {
         let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(write).collect()
         };
@@ -152,16 +152,16 @@ mod tests {
             utf16(text, u16::to_le_bytes),
             utf16(text, u16::to_be_bytes),
         ] {
-            assert_eq!(decode(&bytes).unwrap(), text);
+            assert_eq!(decode_utf8_or_utf16_text(&bytes).unwrap(), text);
         }
 
-        let problem = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
+        let problem = |bytes: &[u8]| decode_utf8_or_utf16_text(bytes).unwrap_err().to_string();
         assert_eq!(
             problem(b"a: 1\nb: M\xfcnchen\n"),
             "line 2 is not UTF-8 (byte 0xFC): save the file as UTF-8"
         );
         assert!(problem(b"a\0:\0").contains("may be UTF-16 without a byte-order mark"));
         assert!(problem(b"\xff\xfea\0\n\0b").starts_with("line 2 is not valid UTF-16"));
-        assert_eq!(decode(b"").unwrap(), "");
+        assert_eq!(decode_utf8_or_utf16_text(b"").unwrap(), "");
     }
 }

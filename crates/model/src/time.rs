@@ -218,7 +218,7 @@ impl CivilTime {
 
     /// Builds the date and time of millisecond `ms_of_day` on the day `days` after 1970-01-01.
     fn from_day_and_ms(days: i64, ms_of_day: i64) -> Self {
-        let (year, month, day) = civil_from_days(days);
+        let (year, month, day) = date_from_days_since_epoch(days);
         Self {
             year,
             month,
@@ -228,7 +228,7 @@ impl CivilTime {
             second: (ms_of_day / 1000 % 60) as u8,
             millisecond: (ms_of_day % 1000) as u16,
             weekday: (days + 4).rem_euclid(7) as u8,
-            day_of_year: (days - days_from_civil(year, 1, 1) + 1) as u16,
+            day_of_year: (days - days_since_epoch_from_date(year, 1, 1) + 1) as u16,
         }
     }
 
@@ -238,9 +238,9 @@ impl CivilTime {
     }
 }
 
-/// Returns the day number (0 = 1970-01-01) of a date, using Howard Hinnant's algorithm of the same
-/// name.
-fn days_from_civil(year: i64, month: u8, day: u8) -> i64 {
+/// Returns the day number (0 = 1970-01-01) of a date, using Howard Hinnant's `days_from_civil`
+/// algorithm.
+fn days_since_epoch_from_date(year: i64, month: u8, day: u8) -> i64 {
     let shifted = if month <= 2 { year - 1 } else { year };
     let era = shifted.div_euclid(400);
     let year_of_era = shifted.rem_euclid(400);
@@ -250,8 +250,8 @@ fn days_from_civil(year: i64, month: u8, day: u8) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
-/// Returns the date of a day number; the inverse of [`days_from_civil`].
-fn civil_from_days(days: i64) -> (i64, u8, u8) {
+/// Returns the year, month and day of a day number (0 = 1970-01-01).
+fn date_from_days_since_epoch(days: i64) -> (i64, u8, u8) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
@@ -326,7 +326,7 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     };
 
     let seconds =
-        days_from_civil(year, month, day) * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
+        days_since_epoch_from_date(year, month, day) * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
     Some(seconds * 1000 + millis)
 }
 

@@ -13,7 +13,7 @@ pub enum VarintError {
 
 /// Decodes the varint at the start of `bytes`. Returns its value and its length in bytes.
 #[inline]
-pub fn read(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
+pub fn read_varint(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     match bytes.first() {
         Some(&byte) if byte < 0x80 => Ok((u64::from(byte), 1)),
         _ => read_multi_byte_varint(bytes),
@@ -36,7 +36,7 @@ fn read_multi_byte_varint(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
 
 /// Appends `value` as a varint.
 #[inline]
-pub fn push(out: &mut Vec<u8>, mut value: u64) {
+pub fn push_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;
@@ -98,17 +98,17 @@ mod tests {
     fn varints_round_trip() {
         for value in (0..64).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit]).chain([u64::MAX]) {
             let mut bytes = Vec::new();
-            push(&mut bytes, value);
-            assert_eq!(read(&bytes), Ok((value, bytes.len())));
-            assert_eq!(read(&bytes[..bytes.len() - 1]), Err(VarintError::Truncated));
+            push_varint(&mut bytes, value);
+            assert_eq!(read_varint(&bytes), Ok((value, bytes.len())));
+            assert_eq!(read_varint(&bytes[..bytes.len() - 1]), Err(VarintError::Truncated));
             assert_eq!(zigzag(unzigzag(value)), value);
             bytes.push(7);
-            assert_eq!(read(&bytes), Ok((value, bytes.len() - 1)), "trailing bytes are not consumed");
+            assert_eq!(read_varint(&bytes), Ok((value, bytes.len() - 1)), "trailing bytes are not consumed");
         }
 
         assert_eq!([0, -1, 1, -2].map(zigzag), [0, 1, 2, 3]);
-        assert_eq!(read(&[0xff; 10]), Err(VarintError::Overflow));
+        assert_eq!(read_varint(&[0xff; 10]), Err(VarintError::Overflow));
         let overflowing = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2];
-        assert_eq!(read(&overflowing), Err(VarintError::Overflow));
+        assert_eq!(read_varint(&overflowing), Err(VarintError::Overflow));
     }
 }

@@ -21,15 +21,16 @@ pub struct Watermark {
 }
 
 impl Default for Watermark {
-    /// Returns a watermark that lets nothing expire.
+    /// Returns a watermark at the earliest possible time, so that no input sample of the
+    /// aggregation may expire.
     fn default() -> Self {
         Self { until: i64::MIN, protected_names: BTreeSet::new() }
     }
 }
 
 impl Watermark {
-    /// Encodes the time in eight bytes, followed by each name prefixed with the byte 0xff, which
-    /// never occurs in UTF-8.
+    /// Encodes the watermark's time in eight bytes, followed by each protected metric name prefixed
+    /// with the byte 0xff, which never occurs in UTF-8.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = self.until.to_le_bytes().to_vec();
         for name in &self.protected_names {

@@ -74,12 +74,12 @@ impl Wire for NodeId {
     }
 }
 
-fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+fn write_length_prefixed_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     (bytes.len() as u32).write_to(out);
     out.extend_from_slice(bytes);
 }
 
-fn read_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn read_length_prefixed_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = u32::read_from(input)? as usize;
     let (bytes, rest) = input.split_at_checked(length)?;
     *input = rest;
@@ -88,21 +88,21 @@ fn read_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 impl Wire for String {
     fn write_to(&self, out: &mut Vec<u8>) {
-        write_bytes(self.as_bytes(), out);
+        write_length_prefixed_bytes(self.as_bytes(), out);
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
-        std::str::from_utf8(read_bytes(input)?).ok().map(str::to_owned)
+        std::str::from_utf8(read_length_prefixed_bytes(input)?).ok().map(str::to_owned)
     }
 }
 
 impl Wire for Labels {
     fn write_to(&self, out: &mut Vec<u8>) {
-        write_bytes(self.as_bytes(), out);
+        write_length_prefixed_bytes(self.as_bytes(), out);
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
-        Labels::from_canonical_bytes(read_bytes(input)?).ok()
+        Labels::from_canonical_bytes(read_length_prefixed_bytes(input)?).ok()
     }
 }
 
@@ -158,14 +158,15 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
 }
 
 /// Encodes `value`, prefixed with a version byte.
-pub fn encode(version: u8, value: &impl Wire) -> Vec<u8> {
+pub fn encode_with_version_byte(version: u8, value: &impl Wire) -> Vec<u8> {
     let mut out = vec![version];
     value.write_to(&mut out);
     out
 }
 
-/// Decodes the output of [`encode`]. Returns `None` if it is corrupt or has another version.
-pub fn decode<T: Wire>(version: u8, bytes: &[u8]) -> Option<T> {
+/// Decodes the output of [`encode_with_version_byte`]. Returns `None` if it is corrupt or has
+/// another version.
+pub fn decode_with_version_byte<T: Wire>(version: u8, bytes: &[u8]) -> Option<T> {
     let mut rest = bytes.strip_prefix(&[version])?;
     T::read_from(&mut rest).filter(|_| rest.is_empty())
 }
@@ -177,20 +178,20 @@ mod tests {
     type Value = (Option<u16>, Vec<String>, BTreeMap<u8, usize>);
 
     #[test]
-    fn encoded_bytes_are_stable_and_corruption_is_rejected() {
+    fn wire_encoding_is_stable_and_corrupt_bytes_are_rejected() {
         let value: Value = (Some(258), vec!["ab".to_owned()], BTreeMap::from([(7, 9)]));
-        let bytes = encode(3, &value);
+        let bytes = encode_with_version_byte(3, &value);
 
         let option = [1, 2, 1];
         let strings = [1, 0, 0, 0, 2, 0, 0, 0, b'a', b'b'];
         let map = [1, 0, 0, 0, 7, 9, 0, 0, 0, 0, 0, 0, 0];
         assert_eq!(bytes, [&[3][..], &option, &strings, &map].concat());
-        assert_eq!(decode(3, &bytes), Some(value));
+        assert_eq!(decode_with_version_byte(3, &bytes), Some(value));
 
-        assert_eq!(decode::<Value>(4, &bytes), None, "another version");
-        assert_eq!(decode::<Value>(3, &[&bytes[..], &[0]].concat()), None, "trailing bytes");
+        assert_eq!(decode_with_version_byte::<Value>(4, &bytes), None, "another version");
+        assert_eq!(decode_with_version_byte::<Value>(3, &[&bytes[..], &[0]].concat()), None, "trailing bytes");
         for length in 0..bytes.len() {
-            assert_eq!(decode::<Value>(3, &bytes[..length]), None, "truncated to {length} bytes");
+            assert_eq!(decode_with_version_byte::<Value>(3, &bytes[..length]), None, "truncated to {length} bytes");
         }
     }
 }

@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::Object;
-use crate::convert::{Converter, is_unset};
+use crate::convert::{Converter, is_null_or_empty_json};
 
 /// The keys whose values are lists of `{key, value}` in `AlertmanagerConfig` objects, but maps in
 /// `alertmanager.yml`.
@@ -12,7 +12,8 @@ const KEY_VALUE_LIST_KEYS: [&str; 3] = ["custom_fields", "details", "headers"];
 /// The keys of integrations that have a different name in `alertmanager.yml`.
 const RENAMED_KEYS: [(&str, &str); 3] =
     [("pager_duty_image_configs", "images"), ("pager_duty_link_configs", "links"), ("url_secret", "url")];
-/// The keys of integrations whose URL can come from a secret, which often ends with a newline.
+/// The configuration keys of receiver integrations that hold a URL. Their values are trimmed,
+/// because they can come from a Kubernetes Secret, which often ends with a newline.
 const URL_KEYS: [&str; 3] = ["api_url", "url", "webhook_url"];
 /// The fields that a route of an `AlertmanagerConfig` may have.
 const ROUTE_FIELDS: [&str; 10] = [
@@ -37,23 +38,24 @@ pub(crate) fn convert_alertmanager_config(
 ) -> Result<Value, String> {
     let spec = &object.spec;
     let list = |key: &str| spec[key].as_array().into_iter().flatten();
-    let namespace_matcher = format!("namespace={}", quote_value(&object.namespace));
+    let namespace_matcher = format!("namespace={}", quote_matcher_value(&object.namespace));
     let inhibit_rules = list("inhibitRules").map(|rule| {
         let side = |key: &str| {
-            convert_matchers(&rule[key]).map(|configured| [configured, vec![namespace_matcher.clone()]].concat())
+            convert_crd_matchers_to_alertmanager(&rule[key]).map(|configured| [configured, vec![namespace_matcher.clone()]].concat())
         };
         let equal = rule["equal"].as_array().cloned().unwrap_or_default();
         Ok(json!({ "source_matchers": side("sourceMatch")?, "target_matchers": side("targetMatch")?, "equal": equal }))
     });
     let mut parts = json!({ "inhibit_rules": inhibit_rules.collect::<Result<Vec<_>, String>>()? });
 
-    // Without a route, the object's receivers would never be notified.
+    // Omit the receivers of an `AlertmanagerConfig` without a route, because they would never be
+    // notified.
     if !spec["route"].is_object() {
         return Ok(parts);
     }
 
-    let mut top_route = convert_route(&spec["route"], object)?;
-    let mut route_matchers = convert_matchers(&spec["route"]["matchers"])?;
+    let mut top_route = convert_crd_route_to_alertmanager(&spec["route"], object)?;
+    let mut route_matchers = convert_crd_matchers_to_alertmanager(&spec["route"]["matchers"])?;
     route_matchers.push(namespace_matcher);
     top_route["matchers"] = json!(route_matchers);
     // Force `continue: true`, because the routes of other `AlertmanagerConfig` objects may match
@@ -61,16 +63,16 @@ pub(crate) fn convert_alertmanager_config(
     top_route["continue"] = json!(true);
     parts["route"] = top_route;
 
-    let receivers = list("receivers").map(|spec| convert_receiver(spec, object, converter));
+    let receivers = list("receivers").map(|spec| convert_crd_receiver_to_alertmanager(spec, object, converter));
     parts["receivers"] = receivers.collect::<Result<_, _>>()?;
-    let intervals = list("muteTimeIntervals").map(|spec| convert_time_interval(spec, object, converter));
+    let intervals = list("muteTimeIntervals").map(|spec| convert_crd_time_interval_to_alertmanager(spec, object, converter));
     parts["time_intervals"] = intervals.collect::<Result<_, _>>()?;
     Ok(parts)
 }
 
-/// Prefixes `name` with the object's namespace and name, so that two objects may use the same name.
-/// An empty name becomes null.
-fn qualified_name(name: &Value, object: &Object) -> Value {
+/// Prefixes `name` with the namespace and name of the Kubernetes `object`, so that two objects may
+/// use the same name. An empty name becomes null.
+fn prefix_with_namespace_and_object_name(name: &Value, object: &Object) -> Value {
     match name.as_str() {
         Some(name) if !name.is_empty() => format!("{}/{}/{name}", object.namespace, object.name).into(),
         _ => Value::Null,
@@ -80,7 +82,7 @@ fn qualified_name(name: &Value, object: &Object) -> Value {
 /// Returns `from` with its fields spelled as in `known`, and fails on any other field. The API
 /// server does not validate child routes; the operator decodes them ignoring case and rejects
 /// unknown fields. Skipping a mistyped `matchers` would make a route match every alert.
-fn normalize_field_names(from: &Value, known: &[&str], type_name: &str) -> Result<Value, String> {
+fn normalize_field_case_and_reject_unknown(from: &Value, known: &[&str], type_name: &str) -> Result<Value, String> {
     let field = |(key, value): (&String, &Value)| {
         let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
         Ok((*name.ok_or_else(|| format!("unknown field {key:?} in a {type_name}"))?, value.clone()))
@@ -88,8 +90,8 @@ fn normalize_field_names(from: &Value, known: &[&str], type_name: &str) -> Resul
     from.as_object().into_iter().flatten().map(field).collect()
 }
 
-fn convert_route(from: &Value, object: &Object) -> Result<Value, String> {
-    let from = &normalize_field_names(from, &ROUTE_FIELDS, "route")?;
+fn convert_crd_route_to_alertmanager(from: &Value, object: &Object) -> Result<Value, String> {
+    let from = &normalize_field_case_and_reject_unknown(from, &ROUTE_FIELDS, "route")?;
     let mut route = Map::new();
     for (key, name) in [
         ("groupBy", "group_by"),
@@ -98,15 +100,16 @@ fn convert_route(from: &Value, object: &Object) -> Result<Value, String> {
         ("repeatInterval", "repeat_interval"),
         ("continue", "continue"),
     ] {
-        // Alertmanager rejects an interval of zero; the operator inherits the parent's instead.
+        // Omit an interval of zero: Alertmanager rejects it, whereas the Prometheus Operator lets
+        // the route inherit its parent's interval.
         let is_zero = |text: &str| text.starts_with('0') && !text.contains(|c| ('1'..='9').contains(&c));
         let is_inherited = key.ends_with("Interval") && from[key].as_str().is_some_and(is_zero);
-        if !is_unset(&from[key]) && !is_inherited {
+        if !is_null_or_empty_json(&from[key]) && !is_inherited {
             route.insert(name.into(), from[key].clone());
         }
     }
 
-    let receiver = qualified_name(&from["receiver"], object);
+    let receiver = prefix_with_namespace_and_object_name(&from["receiver"], object);
     if !receiver.is_null() {
         route.insert("receiver".into(), receiver);
     }
@@ -114,37 +117,37 @@ fn convert_route(from: &Value, object: &Object) -> Result<Value, String> {
         [("muteTimeIntervals", "mute_time_intervals"), ("activeTimeIntervals", "active_time_intervals")]
     {
         if let Some(names) = from[key].as_array() {
-            route.insert(name.into(), names.iter().map(|name| qualified_name(name, object)).collect());
+            route.insert(name.into(), names.iter().map(|name| prefix_with_namespace_and_object_name(name, object)).collect());
         }
     }
 
-    route.insert("matchers".into(), convert_matchers(&from["matchers"])?.into());
-    let routes = from["routes"].as_array().into_iter().flatten().map(|child| convert_route(child, object));
+    route.insert("matchers".into(), convert_crd_matchers_to_alertmanager(&from["matchers"])?.into());
+    let routes = from["routes"].as_array().into_iter().flatten().map(|child| convert_crd_route_to_alertmanager(child, object));
     route.insert("routes".into(), routes.collect::<Result<_, _>>()?);
     Ok(Value::Object(route))
 }
 
-fn convert_matchers(list: &Value) -> Result<Vec<String>, String> {
+fn convert_crd_matchers_to_alertmanager(list: &Value) -> Result<Vec<String>, String> {
     let format_matcher = |matcher: &Value| {
-        let matcher = normalize_field_names(matcher, &MATCHER_FIELDS, "matcher")?;
+        let matcher = normalize_field_case_and_reject_unknown(matcher, &MATCHER_FIELDS, "matcher")?;
         let text = |key: &str| matcher[key].as_str().unwrap_or_default();
         let operator = match text("matchType") {
             "" if matcher["regex"] == json!(true) => "=~",
             "" => "=",
             operator => operator,
         };
-        Ok(format!("{}{operator}{}", text("name"), quote_value(text("value"))))
+        Ok(format!("{}{operator}{}", text("name"), quote_matcher_value(text("value"))))
     };
     list.as_array().into_iter().flatten().map(format_matcher).collect()
 }
 
-fn quote_value(text: &str) -> String {
+fn quote_matcher_value(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\""))
 }
 
-fn convert_receiver(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+fn convert_crd_receiver_to_alertmanager(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
     let mut receiver = Map::new();
-    receiver.insert("name".into(), qualified_name(&from["name"], object));
+    receiver.insert("name".into(), prefix_with_namespace_and_object_name(&from["name"], object));
     for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
         let Some((key, mut integrations)) = converter.convert_kubernetes_field_to_config(key, originals)?
         else {
@@ -153,7 +156,7 @@ fn convert_receiver(from: &Value, object: &Object, converter: &Converter<'_>) ->
         for (index, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
             let Some(integration) = integration.as_object_mut() else { continue };
             rename_integration_fields(integration, &key);
-            apply_operator_integration_fixups(integration, &originals[index], &key);
+            apply_prometheus_operator_receiver_conversions(integration, &originals[index], &key);
         }
         receiver.insert(key, integrations);
     }
@@ -191,7 +194,7 @@ fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
 
 /// Applies the Prometheus Operator's conversions of a receiver integration that go beyond renaming
 /// fields. `original` is the integration as it appears in the `AlertmanagerConfig` object.
-fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Value, kind: &str) {
+fn apply_prometheus_operator_receiver_conversions(map: &mut Map<String, Value>, original: &Value, kind: &str) {
     for key in URL_KEYS {
         if let Some(Value::String(url)) = map.get_mut(key) {
             *url = url.trim().to_owned();
@@ -222,7 +225,7 @@ fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Va
     }
     // Even an empty `httpConfig` replaces the global `http_config`.
     let Value::Object(http) = map.entry("http_config").or_insert_with(|| json!({})) else { return };
-    if !is_unset(&original["proxyURL"]) {
+    if !is_null_or_empty_json(&original["proxyURL"]) {
         http.insert("proxy_url".into(), original["proxyURL"].clone());
     }
     if http.get("authorization").is_some_and(|authorization| authorization["credentials"].is_null()) {
@@ -230,7 +233,7 @@ fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Va
     }
 }
 
-fn convert_time_interval(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+fn convert_crd_time_interval_to_alertmanager(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
     let mut intervals =
         converter.convert_kubernetes_value_to_config(from.get("timeIntervals").unwrap_or(&json!([])))?;
     for interval in intervals.as_array_mut().into_iter().flatten() {
@@ -239,5 +242,5 @@ fn convert_time_interval(from: &Value, object: &Object, converter: &Converter<'_
             *days = format!("{start}:{}", days["end"].as_i64().unwrap_or(start)).into();
         }
     }
-    Ok(json!({ "name": qualified_name(&from["name"], object), "time_intervals": intervals }))
+    Ok(json!({ "name": prefix_with_namespace_and_object_name(&from["name"], object), "time_intervals": intervals }))
 }

@@ -28,7 +28,8 @@ const USER_NAMED_MAP_KEYS: [&str; 6] =
 const LOWER_CASE_KEYS: [&str; 6] =
     ["action", "availability", "thread_by_date", "metric_name_validation_scheme", "role", "scheme"];
 
-/// Converts the fields of an object, resolving secret references in its namespace.
+/// Converts the fields of a Kubernetes object to configuration values, resolving references to
+/// Secrets in the object's namespace.
 pub(crate) struct Converter<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) secrets: &'a Secrets,
@@ -62,13 +63,13 @@ impl Converter<'_> {
     ) -> Result<Option<(String, Value)>, String> {
         let name = to_snake_case(key);
         let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
-        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
+        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_null_or_empty_json(value) {
             return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
         }
 
         let value = match value {
             Value::String(text) if name == "native_histogram_min_bucket_factor" => {
-                parse_quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
+                parse_kubernetes_quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
             }
             Value::String(text) if LOWER_CASE_KEYS.contains(&name.as_str()) => {
                 Value::String(text.to_lowercase())
@@ -89,7 +90,7 @@ impl Converter<'_> {
             }
             value => self.convert_kubernetes_value_to_config(value)?,
         };
-        Ok((!is_unset(&value)).then_some((name, value)))
+        Ok((!is_null_or_empty_json(&value)).then_some((name, value)))
     }
 
     /// Converts a value recursively, replacing secret references with their contents.
@@ -146,7 +147,7 @@ impl Converter<'_> {
 
 /// Returns whether a value is null or empty. The operator omits such values, so that the default
 /// applies: `weekdays: []` means every day, not none.
-pub(crate) fn is_unset(value: &Value) -> bool {
+pub(crate) fn is_null_or_empty_json(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::String(text) => text.is_empty(),
@@ -157,7 +158,7 @@ pub(crate) fn is_unset(value: &Value) -> bool {
 }
 
 /// Parses a Kubernetes quantity, such as `1.1`, `1100m`, `11e-1` or `1Ki`.
-fn parse_quantity(text: &str) -> Option<f64> {
+fn parse_kubernetes_quantity(text: &str) -> Option<f64> {
     let text = text.trim();
     let (number, suffix) = text.split_at(text.find(|c| !"+-.0123456789".contains(c)).unwrap_or(text.len()));
     let mut decimal = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"].into_iter().zip((-9..).step_by(3));
@@ -198,11 +199,11 @@ mod tests {
     #[test]
     fn kubernetes_quantities_are_parsed_as_numbers() {
         for text in ["1.1", "1100m", "+1100000u", "11e-1", "0.0011k", ".11E1"] {
-            assert_eq!(parse_quantity(text), Some(1.1), "{text}");
+            assert_eq!(parse_kubernetes_quantity(text), Some(1.1), "{text}");
         }
-        assert_eq!((parse_quantity("2Ki"), parse_quantity("1E")), (Some(2048.0), Some(1e18)));
+        assert_eq!((parse_kubernetes_quantity("2Ki"), parse_kubernetes_quantity("1E")), (Some(2048.0), Some(1e18)));
         for text in ["m", "1x", "1.1.1", "1e", "1e999", "inf", "1 m"] {
-            assert_eq!(parse_quantity(text), None, "{text}");
+            assert_eq!(parse_kubernetes_quantity(text), None, "{text}");
         }
     }
 

@@ -63,7 +63,7 @@ pub(crate) fn convert_service_monitor(
         _ => ("endpoints", "__meta_kubernetes_endpoint"),
     };
 
-    let mut jobs = build_endpoint_jobs(object, converter, "endpoints", role, |endpoint, rules| {
+    let mut jobs = build_scrape_job_per_monitor_endpoint(object, converter, "endpoints", role, |endpoint, rules| {
         if !has_role_selector(spec) {
             rules.extend(relabel_rules_from_label_selector(&spec["selector"], "service")?);
         }
@@ -112,7 +112,7 @@ pub(crate) fn convert_service_monitor(
 /// Returns a job for each endpoint of a `PodMonitor`.
 pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) -> Result<Vec<Value>, String> {
     let spec = &object.spec;
-    build_endpoint_jobs(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
+    build_scrape_job_per_monitor_endpoint(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
         if endpoint["filterRunning"] != json!(false) {
             rules.push(relabel_rule_dropping_terminated_pods());
         }
@@ -243,7 +243,7 @@ pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) 
 
 /// Returns a job for each endpoint in the list `key`. `add_target_rules` adds the relabelling rules
 /// that turn discovered objects into targets.
-fn build_endpoint_jobs(
+fn build_scrape_job_per_monitor_endpoint(
     object: &Object,
     converter: &Converter<'_>,
     key: &str,

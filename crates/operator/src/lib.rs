@@ -120,7 +120,7 @@ impl Object {
     ///
     /// # Errors
     /// Returns the reason why the object cannot be used.
-    pub fn convert_to_config(
+    pub fn convert_to_prometheus_or_alertmanager_config(
         &self,
         secrets: &Secrets,
         allow_files: bool,

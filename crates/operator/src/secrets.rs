@@ -35,8 +35,9 @@ impl Secrets {
         std::mem::take(self.missing.get_mut())
     }
 
-    /// Returns the value of `key` in the referenced object, or `None` if it has no such key. If the
-    /// object is not loaded yet, records it as missing and returns an empty string.
+    /// Returns the value of `key` in the referenced Secret or ConfigMap, or `None` if it has no
+    /// such key. If that object is not loaded yet, records it as missing and returns an empty
+    /// string.
     pub(crate) fn get(&self, reference: SecretRef, key: &str) -> Result<Option<String>, String> {
         match self.loaded.get(&reference) {
             Some(Ok(texts)) => Ok(texts.get(key).cloned()),

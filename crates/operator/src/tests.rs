@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn test_object(kind: Kind, spec: Value) -> Object {
+fn build_test_kubernetes_object(kind: Kind, spec: Value) -> Object {
     Object { kind, namespace: "shop".into(), name: "cart".into(), spec }
 }
 
-fn test_secrets() -> Secrets {
+fn build_test_kubernetes_secrets() -> Secrets {
     let mut secrets = Secrets::default();
     let texts = [("user", "u"), ("password", "p\"w"), ("ca", "PEM"), ("url", " http://h/x\n"), ("empty", "")]
         .map(|(key, text)| (key.into(), text.into()));
@@ -19,8 +19,8 @@ fn test_secrets() -> Secrets {
     secrets
 }
 
-fn convert_to_json(kind: Kind, spec: Value) -> Value {
-    let text = match test_object(kind, spec).convert_to_config(&test_secrets(), true, None).unwrap() {
+fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
+    let text = match build_test_kubernetes_object(kind, spec).convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).unwrap() {
         ConvertedObject::Jobs(text)
         | ConvertedObject::Rules(text)
         | ConvertedObject::Slos(text)
@@ -48,7 +48,7 @@ fn relabel_rule_summaries(job: &Value) -> Vec<String> {
 
 #[test]
 fn service_monitor_yields_one_job_per_endpoint() {
-    let converted = convert_to_json(
+    let converted = convert_operator_object_to_config_json(
         Kind::ServiceMonitor,
         json!({
             "jobLabel": "app.kubernetes.io/name",
@@ -124,7 +124,7 @@ fn service_monitor_yields_one_job_per_endpoint() {
 
 #[test]
 fn pod_monitor_selects_and_labels_pods() {
-    let converted = convert_to_json(
+    let converted = convert_operator_object_to_config_json(
         Kind::PodMonitor,
         json!({
             "selector": {},
@@ -160,7 +160,7 @@ fn probe_scrapes_the_prober_for_each_target() {
             "module": "http_2xx", "jobName": "outside", "interval": "1m",
             "prober": {"url": "blackbox:9115"}, "targets": targets,
         });
-        convert_to_json(Kind::Probe, spec)["scrape_configs"][0].clone()
+        convert_operator_object_to_config_json(Kind::Probe, spec)["scrape_configs"][0].clone()
     };
 
     let static_job = probe(json!({"staticConfig": {"static": ["https://a"], "labels": {"e": "p"}}}));
@@ -186,15 +186,15 @@ fn probe_scrapes_the_prober_for_each_target() {
     let ingress = probe(json!({"ingress": {"selector": {"matchLabels": {"a": "b"}}}}));
     assert_eq!(ingress["kubernetes_sd_configs"][0]["role"], "ingress");
 
-    let error = test_object(Kind::Probe, json!({"prober": {"url": "x"}}))
-        .convert_to_config(&test_secrets(), true, None)
+    let error = build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "x"}}))
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
         .unwrap_err();
     assert!(error.contains("neither staticConfig nor ingress"), "{error}");
 }
 
 #[test]
-fn scrape_config_fields_map_to_configuration_keys() {
-    let converted = convert_to_json(
+fn scrape_config_crd_fields_map_to_prometheus_config_keys() {
+    let converted = convert_operator_object_to_config_json(
         Kind::ScrapeConfig,
         json!({
             "jobName": "vm", "metricsPath": "/m", "scrapeInterval": "30s", "enableHTTP2": false,
@@ -227,15 +227,15 @@ fn prometheus_rule_converts_to_a_rule_file() {
         {"name": "g", "partial_response_strategy": "warn", "rules": [{"record": "one", "expr": 1}]},
     ]});
     assert_eq!(
-        convert_to_json(Kind::PrometheusRule, spec),
+        convert_operator_object_to_config_json(Kind::PrometheusRule, spec),
         json!({"groups": [{"name": "g", "rules": [{"record": "one", "expr": "1"}]}]})
     );
-    assert_eq!(convert_to_json(Kind::PrometheusRule, json!({})), json!({"groups": []}));
+    assert_eq!(convert_operator_object_to_config_json(Kind::PrometheusRule, json!({})), json!({"groups": []}));
 }
 
 #[test]
-fn routes_are_restricted_to_their_namespace() {
-    let converted = convert_to_json(
+fn alertmanager_config_crd_routes_are_restricted_to_their_namespace() {
+    let converted = convert_operator_object_to_config_json(
         Kind::AlertmanagerConfig,
         json!({
             "route": {
@@ -286,14 +286,14 @@ fn routes_are_restricted_to_their_namespace() {
 }
 
 #[test]
-fn unloaded_secrets_are_requested_and_missing_keys_are_reported() {
+fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     let monitor = |key: &str| {
         let endpoint = json!({"basicAuth": {"username": {"name": "later", "key": key}}});
-        test_object(Kind::ServiceMonitor, json!({"endpoints": [endpoint]}))
+        build_test_kubernetes_object(Kind::ServiceMonitor, json!({"endpoints": [endpoint]}))
     };
 
     let mut secrets = Secrets::default();
-    monitor("k").convert_to_config(&secrets, true, None).unwrap();
+    monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
     assert_eq!(
         secrets.take_missing_secret_refs().into_iter().collect::<Vec<_>>(),
@@ -302,32 +302,32 @@ fn unloaded_secrets_are_requested_and_missing_keys_are_reported() {
 
     secrets.insert(reference.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
     assert!(
-        monitor("k").convert_to_config(&secrets, true, None).is_ok()
+        monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).is_ok()
             && secrets.take_missing_secret_refs().is_empty()
     );
-    let error = monitor("other").convert_to_config(&secrets, true, None).unwrap_err();
+    let error = monitor("other").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err();
     assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");
 
     secrets.insert(reference, Err("forbidden".into()));
-    assert_eq!(monitor("k").convert_to_config(&secrets, true, None).unwrap_err(), "forbidden");
+    assert_eq!(monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err(), "forbidden");
 }
 
 #[test]
-fn file_references_are_rejected_unless_allow_files_is_set() {
+fn service_monitor_file_references_are_rejected_unless_allow_files_is_set() {
     let spec = json!({"endpoints": [{"bearerTokenFile": "/var/run/token", "tlsConfig": {"caFile": "/ca"}}]});
-    let monitor = test_object(Kind::ServiceMonitor, spec);
-    assert!(monitor.convert_to_config(&test_secrets(), true, None).is_ok());
-    let error = monitor.convert_to_config(&test_secrets(), false, None).unwrap_err();
+    let monitor = build_test_kubernetes_object(Kind::ServiceMonitor, spec);
+    assert!(monitor.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).is_ok());
+    let error = monitor.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), false, None).unwrap_err();
     assert!(error.contains("allow_files"), "{error}");
 
-    let error = test_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
-        .convert_to_config(&test_secrets(), true, None)
+    let error = build_test_kubernetes_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
         .unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
 }
 
 #[test]
-fn integrations_are_converted_as_by_the_operator() {
+fn alert_receivers_are_converted_as_by_the_prometheus_operator() {
     let secret = |key: &str| json!({"name": "auth", "key": key});
     let http = json!({"proxyURL": "http://a", "proxyUrl": "http://b", "authorization": {"type": "X", "credentials": secret("empty")}});
     let receiver = json!({
@@ -341,7 +341,7 @@ fn integrations_are_converted_as_by_the_operator() {
     });
 
     assert_eq!(
-        convert_to_json(
+        convert_operator_object_to_config_json(
             Kind::AlertmanagerConfig,
             json!({"route": {"receiver": "r"}, "receivers": [receiver]})
         )["receivers"][0],
@@ -358,7 +358,7 @@ fn integrations_are_converted_as_by_the_operator() {
 }
 
 #[test]
-fn child_routes_are_decoded_as_by_the_operator() {
+fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
     let spec = |child: Value| {
         let intervals = json!([{"name": "m", "timeIntervals": [{"weekdays": [], "years": ["2030"]}]}]);
         json!({"route": {"receiver": "r", "routes": [child]}, "muteTimeIntervals": intervals})
@@ -368,15 +368,15 @@ fn child_routes_are_decoded_as_by_the_operator() {
         "matchers": [{"Name": "a", "value": "b", "matchtype": "!~"}],
     });
 
-    let converted = convert_to_json(Kind::AlertmanagerConfig, spec(child));
+    let converted = convert_operator_object_to_config_json(Kind::AlertmanagerConfig, spec(child));
     assert_eq!(
         converted["route"]["routes"][0],
         json!({"group_wait": "0s", "repeat_interval": "0h10m", "matchers": ["a!~\"b\""], "routes": []})
     );
     assert_eq!(converted["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
 
-    let error = test_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert_to_config(
-        &test_secrets(),
+    let error = build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert_to_prometheus_or_alertmanager_config(
+        &build_test_kubernetes_secrets(),
         true,
         None,
     );
@@ -384,7 +384,7 @@ fn child_routes_are_decoded_as_by_the_operator() {
 }
 
 #[test]
-fn role_selector_replaces_the_selector_relabel_rules() {
+fn role_selector_monitors_filter_by_kubernetes_sd_selectors_instead_of_relabeling() {
     let expressions = json!([{"key": "b", "operator": "NotIn", "values": ["x", "y"]}, {"key": "c", "operator": "DoesNotExist"}]);
     let spec = json!({
         "selectorMechanism": "RoleSelector", "selector": {"matchLabels": {"a": "1"}, "matchExpressions": expressions},
@@ -396,21 +396,21 @@ fn role_selector_replaces_the_selector_relabel_rules() {
         (Kind::ServiceMonitor, json!([selector("endpoints"), selector("service")])),
         (Kind::PodMonitor, json!([selector("pod")])),
     ] {
-        let job = &convert_to_json(kind, spec.clone())["scrape_configs"][0];
+        let job = &convert_operator_object_to_config_json(kind, spec.clone())["scrape_configs"][0];
         assert_eq!(job["kubernetes_sd_configs"][0]["selectors"], expected);
         assert!(relabel_rule_summaries(job).iter().all(|rule| !rule.contains("labelpresent")));
     }
 }
 
 #[test]
-fn scrape_config_values_are_normalized() {
+fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
     let spec = json!({
         "nativeHistogramMinBucketFactor": "1100m", "scrapeTimeout": "", "scrapeProtocols": [],
         "openstackSDConfigs": [{"availability": "Internal"}],
         "ionosSDConfigs": [{"authorization": {"type": "Bearer"}, "oauth2": {"tokenUrl": "http://t"}}],
     });
 
-    let mut job = convert_to_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
+    let mut job = convert_operator_object_to_config_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -421,6 +421,6 @@ fn scrape_config_values_are_normalized() {
     );
 
     let error =
-        test_object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
-    assert!(error.convert_to_config(&test_secrets(), true, None).unwrap_err().contains("is not a quantity"));
+        build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
+    assert!(error.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).unwrap_err().contains("is not a quantity"));
 }

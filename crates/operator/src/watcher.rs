@@ -168,7 +168,7 @@ impl Operator {
     ) -> Infallible {
         tokio::select! {
             never = Box::pin(self.reload_on_object_changes(reload)) => never,
-            never = Box::pin(events::publish_rejected_object_events(&self.rejected, &self.config)) => never,
+            never = Box::pin(events::publish_kubernetes_events_for_rejected_objects(&self.rejected, &self.config)) => never,
         }
     }
 
@@ -266,7 +266,7 @@ impl Operator {
             let converted = found.iter().map(|(reference, object)| {
                 (
                     reference.clone(),
-                    object.convert_to_config(&secrets, config.allow_files, config.kubelet_service.as_ref()),
+                    object.convert_to_prometheus_or_alertmanager_config(&secrets, config.allow_files, config.kubelet_service.as_ref()),
                 )
             });
             let converted = converted.collect();

@@ -10,10 +10,10 @@ use crate::ast::{
     VectorMatching,
 };
 use crate::error::Diagnostics;
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 /// Type-checks `expr`, which was parsed from `text` without syntax errors.
-pub(crate) fn type_check(text: &str, expr: &mut Expr, diagnostics: &mut Diagnostics) {
+pub(crate) fn type_check_promql_expr(text: &str, expr: &mut Expr, diagnostics: &mut Diagnostics) {
     Checker { text, diagnostics }.type_check_expr(expr);
 }
 
@@ -51,7 +51,7 @@ impl Checker<'_> {
             ExprKind::Unary(_, inner) => {
                 let got = self.type_check_expr(inner);
                 if !matches!(got, ValueType::Scalar | ValueType::Vector) {
-                    let got = quote(got.name_in_messages());
+                    let got = quote_go_string(got.name_in_messages());
                     let message = format!(
                         "unary expression only allowed on expressions of type scalar or instant vector, got {got}"
                     );
@@ -103,8 +103,8 @@ impl Checker<'_> {
         if !selector.name.is_empty() {
             let explicit_matchers = selector.matchers.len().saturating_sub(1);
             for matcher in selector.matchers[..explicit_matchers].iter().filter(|m| m.name() == METRIC_NAME) {
-                let first = quote(&selector.name);
-                let second = quote(matcher.value());
+                let first = quote_go_string(&selector.name);
+                let second = quote_go_string(matcher.value());
                 self.diagnostics
                     .push(span, format!("metric name must not be set twice: {first} or {second}"));
             }
@@ -160,7 +160,7 @@ impl Checker<'_> {
             for label in matching.labels.iter().filter(|_| matching.on) {
                 for _ in matching.include.iter().filter(|included| *included == label) {
                     let message =
-                        format!("label {} must not occur in ON and GROUP clause at once", quote(label));
+                        format!("label {} must not occur in ON and GROUP clause at once", quote_go_string(label));
                     self.diagnostics.push(operator, message);
                 }
             }
@@ -186,7 +186,7 @@ impl Checker<'_> {
         } else if let (true, Some(matching)) = (op.is_set_operator(), &*matching) {
             if matches!(matching.cardinality, Cardinality::OneToMany | Cardinality::ManyToOne) {
                 self.diagnostics
-                    .push(span, format!("no grouping allowed for {} operation", quote(op.as_str())));
+                    .push(span, format!("no grouping allowed for {} operation", quote_go_string(op.as_str())));
                 self.diagnostics.push(span, "set operations must always be many-to-many");
             }
             if matching.has_fill() {
@@ -196,7 +196,7 @@ impl Checker<'_> {
 
         if scalar_count > 0 && op.is_set_operator() {
             let message =
-                format!("set operator {} not allowed in binary scalar expression", quote(op.as_str()));
+                format!("set operator {} not allowed in binary scalar expression", quote_go_string(op.as_str()));
             self.diagnostics.push(span, message);
         }
         if scalar_count == 2 { ValueType::Scalar } else { ValueType::Vector }
@@ -216,7 +216,7 @@ impl Checker<'_> {
 
     fn type_check_function_call(&mut self, call: &mut Call, span: Span) {
         let function = call.function;
-        let name = quote(function.name);
+        let name = quote_go_string(function.name);
         let declared = function.args.len();
         let count = call.args.len();
         if function.variadic == 0 {

@@ -80,7 +80,7 @@ impl DurationExpr {
 }
 
 /// Replaces every duration expression in the tree by its value.
-pub fn resolve_durations(expr: &mut Expr, times: QueryTimes) -> Result<(), DurationExprError> {
+pub fn resolve_promql_duration_expressions(expr: &mut Expr, times: QueryTimes) -> Result<(), DurationExprError> {
     let resolve_modifiers = |modifiers: &mut Modifiers| -> Result<(), DurationExprError> {
         if let Some(offset) = &modifiers.offset_expr {
             modifiers.offset_ms = offset.evaluate_ms(times, true)?;
@@ -112,7 +112,7 @@ pub fn resolve_durations(expr: &mut Expr, times: QueryTimes) -> Result<(), Durat
     }
 
     for child in expr.children_mut() {
-        resolve_durations(child, times)?;
+        resolve_promql_duration_expressions(child, times)?;
     }
     Ok(())
 }
@@ -124,9 +124,9 @@ mod tests {
 
     /// Prints `text` with its durations resolved for a query with a step of 10 s and a range of 60
     /// s.
-    fn resolve_and_print(text: &str) -> Result<String, String> {
+    fn format_query_with_resolved_durations(text: &str) -> Result<String, String> {
         let mut expr = parse(text, &ParseOptions::ALL).unwrap();
-        resolve_durations(&mut expr, QueryTimes { step_ms: 10_000, range_ms: 60_000 })
+        resolve_promql_duration_expressions(&mut expr, QueryTimes { step_ms: 10_000, range_ms: 60_000 })
             .map_err(|e| e.to_string())?;
         Ok(expr.to_string())
     }
@@ -144,7 +144,7 @@ mod tests {
             ),
             ("max_over_time(a[range():step() * 2] offset (0 * 1))", "max_over_time(a[1m:20s])"),
         ] {
-            assert_eq!(resolve_and_print(text).as_deref(), Ok(expected), "{text}");
+            assert_eq!(format_query_with_resolved_durations(text).as_deref(), Ok(expected), "{text}");
         }
     }
 
@@ -157,7 +157,7 @@ mod tests {
             ("a offset (-1 ^ 0.5 * 9 ^ 999)", "10:28: duration is NaN or infinite"),
             ("a offset (9 ^ 50)", "10:16: duration is out of range"),
         ] {
-            assert_eq!(resolve_and_print(text).unwrap_err(), message, "{text}");
+            assert_eq!(format_query_with_resolved_durations(text).unwrap_err(), message, "{text}");
         }
     }
 }

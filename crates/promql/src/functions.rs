@@ -121,15 +121,15 @@ pub enum Scope {
     EachValue,
     /// The function needs all buckets of one classic histogram.
     Buckets,
-    /// The function needs all buckets of one classic histogram and also sets a label, which may
-    /// make series collide.
+    /// The PromQL function needs all buckets of one classic histogram, and also sets a label, which
+    /// may give several result series the same labels.
     BucketsToLabel,
     /// The function needs all series at once.
     AllSeries,
     /// The function needs all samples of all series at once.
     AllSamples,
-    /// The function rewrites labels, and needs the series that end up with the same labels
-    /// together.
+    /// The PromQL function rewrites labels, so input series that end up with the same labels must
+    /// be evaluated together.
     NewLabels,
     /// The PromQL function creates a series without reading any.
     NewSeries,
@@ -263,11 +263,11 @@ pub fn lookup_function(name: &str) -> Option<&'static Function> {
 }
 
 /// Returns all functions, sorted by name.
-pub fn all_functions() -> &'static [Function] {
+pub fn all_promql_functions() -> &'static [Function] {
     &FUNCTIONS
 }
 
-const fn define_function(
+const fn define_promql_function(
     name: &'static str,
     args: &'static [ValueType],
     variadic: i32,
@@ -287,32 +287,32 @@ impl Function {
 
 /// The table of PromQL functions, sorted by name because [`lookup_function`] uses binary search.
 static FUNCTIONS: [Function; 91] = [
-    define_function("abs", &[Vector], 0, Vector, Float(F::Abs), Steady, EachValue),
-    define_function("absent", &[Vector], 0, Vector, Action::Absent, Steady, AllSeries),
-    define_function("absent_over_time", &[Matrix], 0, Vector, Action::AbsentOverTime, Steady, AllSamples),
-    define_function("acos", &[Vector], 0, Vector, Float(F::Acos), Steady, EachValue),
-    define_function("acosh", &[Vector], 0, Vector, Float(F::Acosh), Steady, EachValue),
-    define_function("asin", &[Vector], 0, Vector, Float(F::Asin), Steady, EachValue),
-    define_function("asinh", &[Vector], 0, Vector, Float(F::Asinh), Steady, EachValue),
-    define_function("atan", &[Vector], 0, Vector, Float(F::Atan), Steady, EachValue),
-    define_function("atanh", &[Vector], 0, Vector, Float(F::Atanh), Steady, EachValue),
-    define_function("avg_over_time", &[Matrix], 0, Vector, Range(R::AvgOverTime), Steady, EachWindow),
-    define_function("ceil", &[Vector], 0, Vector, Float(F::Ceil), Steady, EachValue),
-    define_function("changes", &[Matrix], 0, Vector, Range(R::Changes), Steady, EachWindow),
-    define_function("clamp", &[Vector, Scalar, Scalar], 0, Vector, Action::Clamp, Steady, EachValue),
-    define_function("clamp_max", &[Vector, Scalar], 0, Vector, Action::ClampMax, Steady, EachValue),
-    define_function("clamp_min", &[Vector, Scalar], 0, Vector, Action::ClampMin, Steady, EachValue),
-    define_function("cos", &[Vector], 0, Vector, Float(F::Cos), Steady, EachValue),
-    define_function("cosh", &[Vector], 0, Vector, Float(F::Cosh), Steady, EachValue),
-    define_function("count_over_time", &[Matrix], 0, Vector, Range(R::CountOverTime), Steady, EachWindow),
-    define_function("day_of_month", &[Vector], 1, Vector, Date(D::DayOfMonth), Timed, EachValue),
-    define_function("day_of_week", &[Vector], 1, Vector, Date(D::DayOfWeek), Timed, EachValue),
-    define_function("day_of_year", &[Vector], 1, Vector, Date(D::DayOfYear), Timed, EachValue),
-    define_function("days_in_month", &[Vector], 1, Vector, Date(D::DaysInMonth), Timed, EachValue),
-    define_function("deg", &[Vector], 0, Vector, Float(F::Deg), Steady, EachValue),
-    define_function("delta", &[Matrix], 0, Vector, Range(R::Delta), Steady, EachWindow),
-    define_function("deriv", &[Matrix], 0, Vector, Range(R::Deriv), Steady, EachWindow),
-    define_function(
+    define_promql_function("abs", &[Vector], 0, Vector, Float(F::Abs), Steady, EachValue),
+    define_promql_function("absent", &[Vector], 0, Vector, Action::Absent, Steady, AllSeries),
+    define_promql_function("absent_over_time", &[Matrix], 0, Vector, Action::AbsentOverTime, Steady, AllSamples),
+    define_promql_function("acos", &[Vector], 0, Vector, Float(F::Acos), Steady, EachValue),
+    define_promql_function("acosh", &[Vector], 0, Vector, Float(F::Acosh), Steady, EachValue),
+    define_promql_function("asin", &[Vector], 0, Vector, Float(F::Asin), Steady, EachValue),
+    define_promql_function("asinh", &[Vector], 0, Vector, Float(F::Asinh), Steady, EachValue),
+    define_promql_function("atan", &[Vector], 0, Vector, Float(F::Atan), Steady, EachValue),
+    define_promql_function("atanh", &[Vector], 0, Vector, Float(F::Atanh), Steady, EachValue),
+    define_promql_function("avg_over_time", &[Matrix], 0, Vector, Range(R::AvgOverTime), Steady, EachWindow),
+    define_promql_function("ceil", &[Vector], 0, Vector, Float(F::Ceil), Steady, EachValue),
+    define_promql_function("changes", &[Matrix], 0, Vector, Range(R::Changes), Steady, EachWindow),
+    define_promql_function("clamp", &[Vector, Scalar, Scalar], 0, Vector, Action::Clamp, Steady, EachValue),
+    define_promql_function("clamp_max", &[Vector, Scalar], 0, Vector, Action::ClampMax, Steady, EachValue),
+    define_promql_function("clamp_min", &[Vector, Scalar], 0, Vector, Action::ClampMin, Steady, EachValue),
+    define_promql_function("cos", &[Vector], 0, Vector, Float(F::Cos), Steady, EachValue),
+    define_promql_function("cosh", &[Vector], 0, Vector, Float(F::Cosh), Steady, EachValue),
+    define_promql_function("count_over_time", &[Matrix], 0, Vector, Range(R::CountOverTime), Steady, EachWindow),
+    define_promql_function("day_of_month", &[Vector], 1, Vector, Date(D::DayOfMonth), Timed, EachValue),
+    define_promql_function("day_of_week", &[Vector], 1, Vector, Date(D::DayOfWeek), Timed, EachValue),
+    define_promql_function("day_of_year", &[Vector], 1, Vector, Date(D::DayOfYear), Timed, EachValue),
+    define_promql_function("days_in_month", &[Vector], 1, Vector, Date(D::DaysInMonth), Timed, EachValue),
+    define_promql_function("deg", &[Vector], 0, Vector, Float(F::Deg), Steady, EachValue),
+    define_promql_function("delta", &[Matrix], 0, Vector, Range(R::Delta), Steady, EachWindow),
+    define_promql_function("deriv", &[Matrix], 0, Vector, Range(R::Deriv), Steady, EachWindow),
+    define_promql_function(
         "double_exponential_smoothing",
         &[Matrix, Scalar, Scalar],
         0,
@@ -322,13 +322,13 @@ static FUNCTIONS: [Function; 91] = [
         EachWindow,
     )
     .mark_experimental(),
-    define_function("end", &[], 0, Scalar, Query(Q::End), Steady, QueryTimes).mark_experimental(),
-    define_function("exp", &[Vector], 0, Vector, Float(F::Exp), Steady, EachValue),
-    define_function("first_over_time", &[Matrix], 0, Vector, Range(R::FirstOverTime), Steady, EachWindow),
-    define_function("floor", &[Vector], 0, Vector, Float(F::Floor), Steady, EachValue),
-    define_function("histogram_avg", &[Vector], 0, Vector, Histogram(H::Avg), Steady, EachValue),
-    define_function("histogram_count", &[Vector], 0, Vector, Histogram(H::Count), Steady, EachValue),
-    define_function(
+    define_promql_function("end", &[], 0, Scalar, Query(Q::End), Steady, QueryTimes).mark_experimental(),
+    define_promql_function("exp", &[Vector], 0, Vector, Float(F::Exp), Steady, EachValue),
+    define_promql_function("first_over_time", &[Matrix], 0, Vector, Range(R::FirstOverTime), Steady, EachWindow),
+    define_promql_function("floor", &[Vector], 0, Vector, Float(F::Floor), Steady, EachValue),
+    define_promql_function("histogram_avg", &[Vector], 0, Vector, Histogram(H::Avg), Steady, EachValue),
+    define_promql_function("histogram_count", &[Vector], 0, Vector, Histogram(H::Count), Steady, EachValue),
+    define_promql_function(
         "histogram_fraction",
         &[Scalar, Scalar, Vector],
         0,
@@ -337,7 +337,7 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         Buckets,
     ),
-    define_function(
+    define_promql_function(
         "histogram_quantile",
         &[Scalar, Vector],
         0,
@@ -346,7 +346,7 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         Buckets,
     ),
-    define_function(
+    define_promql_function(
         "histogram_quantiles",
         &[Vector, String, Scalar, Scalar],
         9,
@@ -356,18 +356,18 @@ static FUNCTIONS: [Function; 91] = [
         BucketsToLabel,
     )
     .mark_experimental(),
-    define_function("histogram_stddev", &[Vector], 0, Vector, Histogram(H::Stddev), Steady, EachValue),
-    define_function("histogram_stdvar", &[Vector], 0, Vector, Histogram(H::Stdvar), Steady, EachValue),
-    define_function("histogram_sum", &[Vector], 0, Vector, Histogram(H::Sum), Steady, EachValue),
-    define_function("hour", &[Vector], 1, Vector, Date(D::Hour), Timed, EachValue),
-    define_function("idelta", &[Matrix], 0, Vector, Range(R::Idelta), Steady, EachWindow),
-    define_function("increase", &[Matrix], 0, Vector, Range(R::Increase), Steady, EachWindow),
-    define_function("info", &[Vector, Vector], 1, Vector, Action::Info, Steady, InfoSeries)
+    define_promql_function("histogram_stddev", &[Vector], 0, Vector, Histogram(H::Stddev), Steady, EachValue),
+    define_promql_function("histogram_stdvar", &[Vector], 0, Vector, Histogram(H::Stdvar), Steady, EachValue),
+    define_promql_function("histogram_sum", &[Vector], 0, Vector, Histogram(H::Sum), Steady, EachValue),
+    define_promql_function("hour", &[Vector], 1, Vector, Date(D::Hour), Timed, EachValue),
+    define_promql_function("idelta", &[Matrix], 0, Vector, Range(R::Idelta), Steady, EachWindow),
+    define_promql_function("increase", &[Matrix], 0, Vector, Range(R::Increase), Steady, EachWindow),
+    define_promql_function("info", &[Vector, Vector], 1, Vector, Action::Info, Steady, InfoSeries)
         .mark_experimental(),
-    define_function("integral", &[Matrix, Scalar], 1, Vector, Range(R::Integral), Steady, EachWindow)
+    define_promql_function("integral", &[Matrix, Scalar], 1, Vector, Range(R::Integral), Steady, EachWindow)
         .mark_experimental(),
-    define_function("irate", &[Matrix], 0, Vector, Range(R::Irate), Steady, EachWindow),
-    define_function(
+    define_promql_function("irate", &[Matrix], 0, Vector, Range(R::Irate), Steady, EachWindow),
+    define_promql_function(
         "label_join",
         &[Vector, String, String, String],
         -1,
@@ -376,7 +376,7 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         NewLabels,
     ),
-    define_function(
+    define_promql_function(
         "label_replace",
         &[Vector, String, String, String, String],
         0,
@@ -385,22 +385,22 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         NewLabels,
     ),
-    define_function("last_over_time", &[Matrix], 0, Vector, Range(R::LastOverTime), Steady, EachWindow),
-    define_function("ln", &[Vector], 0, Vector, Float(F::Ln), Steady, EachValue),
-    define_function("log10", &[Vector], 0, Vector, Float(F::Log10), Steady, EachValue),
-    define_function("log2", &[Vector], 0, Vector, Float(F::Log2), Steady, EachValue),
-    define_function("mad_over_time", &[Matrix], 0, Vector, Range(R::MadOverTime), Steady, EachWindow)
+    define_promql_function("last_over_time", &[Matrix], 0, Vector, Range(R::LastOverTime), Steady, EachWindow),
+    define_promql_function("ln", &[Vector], 0, Vector, Float(F::Ln), Steady, EachValue),
+    define_promql_function("log10", &[Vector], 0, Vector, Float(F::Log10), Steady, EachValue),
+    define_promql_function("log2", &[Vector], 0, Vector, Float(F::Log2), Steady, EachValue),
+    define_promql_function("mad_over_time", &[Matrix], 0, Vector, Range(R::MadOverTime), Steady, EachWindow)
         .mark_experimental(),
-    define_function("max_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MaxOf), Steady, Nothing)
+    define_promql_function("max_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MaxOf), Steady, Nothing)
         .mark_experimental(),
-    define_function("max_over_time", &[Matrix], 0, Vector, Range(R::MaxOverTime), Steady, EachWindow),
-    define_function("min_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MinOf), Steady, Nothing)
+    define_promql_function("max_over_time", &[Matrix], 0, Vector, Range(R::MaxOverTime), Steady, EachWindow),
+    define_promql_function("min_of", &[Scalar, Scalar], 0, Scalar, Action::Scalar(S::MinOf), Steady, Nothing)
         .mark_experimental(),
-    define_function("min_over_time", &[Matrix], 0, Vector, Range(R::MinOverTime), Steady, EachWindow),
-    define_function("minute", &[Vector], 1, Vector, Date(D::Minute), Timed, EachValue),
-    define_function("month", &[Vector], 1, Vector, Date(D::Month), Timed, EachValue),
-    define_function("pi", &[], 0, Scalar, Action::Scalar(S::Pi), Steady, Nothing),
-    define_function(
+    define_promql_function("min_over_time", &[Matrix], 0, Vector, Range(R::MinOverTime), Steady, EachWindow),
+    define_promql_function("minute", &[Vector], 1, Vector, Date(D::Minute), Timed, EachValue),
+    define_promql_function("month", &[Vector], 1, Vector, Date(D::Month), Timed, EachValue),
+    define_promql_function("pi", &[], 0, Scalar, Action::Scalar(S::Pi), Steady, Nothing),
+    define_promql_function(
         "predict_linear",
         &[Matrix, Scalar],
         0,
@@ -409,8 +409,8 @@ static FUNCTIONS: [Function; 91] = [
         Timed,
         EachWindow,
     ),
-    define_function("present_over_time", &[Matrix], 0, Vector, Range(R::PresentOverTime), Steady, EachWindow),
-    define_function(
+    define_promql_function("present_over_time", &[Matrix], 0, Vector, Range(R::PresentOverTime), Steady, EachWindow),
+    define_promql_function(
         "quantile_over_time",
         &[Scalar, Matrix],
         0,
@@ -419,19 +419,19 @@ static FUNCTIONS: [Function; 91] = [
         Steady,
         EachWindow,
     ),
-    define_function("rad", &[Vector], 0, Vector, Float(F::Rad), Steady, EachValue),
-    define_function("range", &[], 0, Scalar, Query(Q::Range), Steady, QueryTimes).mark_experimental(),
-    define_function("rate", &[Matrix], 0, Vector, Range(R::Rate), Steady, EachWindow),
-    define_function("resets", &[Matrix], 0, Vector, Range(R::Resets), Steady, EachWindow),
-    define_function("round", &[Vector, Scalar], 1, Vector, Action::Round, Steady, EachValue),
-    define_function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::FromVector), Steady, AllSeries),
-    define_function("sgn", &[Vector], 0, Vector, Float(F::Sgn), Steady, EachValue),
-    define_function("sin", &[Vector], 0, Vector, Float(F::Sin), Steady, EachValue),
-    define_function("sinh", &[Vector], 0, Vector, Float(F::Sinh), Steady, EachValue),
-    define_function("sort", &[Vector], 0, Vector, Action::Sort, Steady, AllSeries),
-    define_function("sort_by_label", &[Vector, String], -1, Vector, Action::SortByLabel, Steady, AllSeries)
+    define_promql_function("rad", &[Vector], 0, Vector, Float(F::Rad), Steady, EachValue),
+    define_promql_function("range", &[], 0, Scalar, Query(Q::Range), Steady, QueryTimes).mark_experimental(),
+    define_promql_function("rate", &[Matrix], 0, Vector, Range(R::Rate), Steady, EachWindow),
+    define_promql_function("resets", &[Matrix], 0, Vector, Range(R::Resets), Steady, EachWindow),
+    define_promql_function("round", &[Vector, Scalar], 1, Vector, Action::Round, Steady, EachValue),
+    define_promql_function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::FromVector), Steady, AllSeries),
+    define_promql_function("sgn", &[Vector], 0, Vector, Float(F::Sgn), Steady, EachValue),
+    define_promql_function("sin", &[Vector], 0, Vector, Float(F::Sin), Steady, EachValue),
+    define_promql_function("sinh", &[Vector], 0, Vector, Float(F::Sinh), Steady, EachValue),
+    define_promql_function("sort", &[Vector], 0, Vector, Action::Sort, Steady, AllSeries),
+    define_promql_function("sort_by_label", &[Vector, String], -1, Vector, Action::SortByLabel, Steady, AllSeries)
         .mark_experimental(),
-    define_function(
+    define_promql_function(
         "sort_by_label_desc",
         &[Vector, String],
         -1,
@@ -441,29 +441,29 @@ static FUNCTIONS: [Function; 91] = [
         AllSeries,
     )
     .mark_experimental(),
-    define_function("sort_desc", &[Vector], 0, Vector, Action::SortDesc, Steady, AllSeries),
-    define_function("sqrt", &[Vector], 0, Vector, Float(F::Sqrt), Steady, EachValue),
-    define_function("start", &[], 0, Scalar, Query(Q::Start), Steady, QueryTimes).mark_experimental(),
-    define_function("start_timestamp", &[Vector], 0, Vector, Action::StartTimestamp, Steady, EachValue)
+    define_promql_function("sort_desc", &[Vector], 0, Vector, Action::SortDesc, Steady, AllSeries),
+    define_promql_function("sqrt", &[Vector], 0, Vector, Float(F::Sqrt), Steady, EachValue),
+    define_promql_function("start", &[], 0, Scalar, Query(Q::Start), Steady, QueryTimes).mark_experimental(),
+    define_promql_function("start_timestamp", &[Vector], 0, Vector, Action::StartTimestamp, Steady, EachValue)
         .mark_experimental(),
-    define_function("stddev_over_time", &[Matrix], 0, Vector, Range(R::StddevOverTime), Steady, EachWindow),
-    define_function("stdvar_over_time", &[Matrix], 0, Vector, Range(R::StdvarOverTime), Steady, EachWindow),
-    define_function("step", &[], 0, Scalar, Query(Q::Step), Steady, QueryTimes).mark_experimental(),
-    define_function("sum_over_time", &[Matrix], 0, Vector, Range(R::SumOverTime), Steady, EachWindow),
-    define_function("tan", &[Vector], 0, Vector, Float(F::Tan), Steady, EachValue),
-    define_function("tanh", &[Vector], 0, Vector, Float(F::Tanh), Steady, EachValue),
-    define_function("time", &[], 0, Scalar, Action::Scalar(S::Time), Timed, Nothing),
-    define_function("timestamp", &[Vector], 0, Vector, Action::Timestamp, Timed, EachValue),
-    define_function("ts_of_first_over_time", &[Matrix], 0, Vector, Range(R::TsOfFirst), Steady, EachWindow)
+    define_promql_function("stddev_over_time", &[Matrix], 0, Vector, Range(R::StddevOverTime), Steady, EachWindow),
+    define_promql_function("stdvar_over_time", &[Matrix], 0, Vector, Range(R::StdvarOverTime), Steady, EachWindow),
+    define_promql_function("step", &[], 0, Scalar, Query(Q::Step), Steady, QueryTimes).mark_experimental(),
+    define_promql_function("sum_over_time", &[Matrix], 0, Vector, Range(R::SumOverTime), Steady, EachWindow),
+    define_promql_function("tan", &[Vector], 0, Vector, Float(F::Tan), Steady, EachValue),
+    define_promql_function("tanh", &[Vector], 0, Vector, Float(F::Tanh), Steady, EachValue),
+    define_promql_function("time", &[], 0, Scalar, Action::Scalar(S::Time), Timed, Nothing),
+    define_promql_function("timestamp", &[Vector], 0, Vector, Action::Timestamp, Timed, EachValue),
+    define_promql_function("ts_of_first_over_time", &[Matrix], 0, Vector, Range(R::TsOfFirst), Steady, EachWindow)
         .mark_experimental(),
-    define_function("ts_of_last_over_time", &[Matrix], 0, Vector, Range(R::TsOfLast), Steady, EachWindow)
+    define_promql_function("ts_of_last_over_time", &[Matrix], 0, Vector, Range(R::TsOfLast), Steady, EachWindow)
         .mark_experimental(),
-    define_function("ts_of_max_over_time", &[Matrix], 0, Vector, Range(R::TsOfMax), Steady, EachWindow)
+    define_promql_function("ts_of_max_over_time", &[Matrix], 0, Vector, Range(R::TsOfMax), Steady, EachWindow)
         .mark_experimental(),
-    define_function("ts_of_min_over_time", &[Matrix], 0, Vector, Range(R::TsOfMin), Steady, EachWindow)
+    define_promql_function("ts_of_min_over_time", &[Matrix], 0, Vector, Range(R::TsOfMin), Steady, EachWindow)
         .mark_experimental(),
-    define_function("vector", &[Scalar], 0, Vector, Action::Vector, Steady, NewSeries),
-    define_function("year", &[Vector], 1, Vector, Date(D::Year), Timed, EachValue),
+    define_promql_function("vector", &[Scalar], 0, Vector, Action::Vector, Steady, NewSeries),
+    define_promql_function("year", &[Vector], 1, Vector, Date(D::Year), Timed, EachValue),
 ];
 
 #[cfg(test)]
@@ -471,9 +471,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_sorted_and_lookup_finds_every_function() {
-        assert!(all_functions().is_sorted_by(|a, b| a.name < b.name));
-        for function in all_functions() {
+    fn promql_function_table_is_sorted_and_lookup_finds_every_function() {
+        assert!(all_promql_functions().is_sorted_by(|a, b| a.name < b.name));
+        for function in all_promql_functions() {
             assert_eq!(lookup_function(function.name), Some(function));
         }
         assert_eq!(lookup_function("Rate"), None);

@@ -7,8 +7,8 @@
 use model::regex::is_letter;
 
 use crate::ast::{BinaryOp, Span};
-use crate::quote::{quote, quote_char};
-use crate::token::{Keyword, Kind, Token, lookup_duration_function, lookup_keyword};
+use crate::quote::{quote_go_string, quote_char};
+use crate::token::{Keyword, Kind, Token, lookup_duration_function, lookup_promql_keyword};
 
 /// The position and message of a lexical error.
 pub(crate) type LexError = (Span, String);
@@ -63,7 +63,7 @@ impl<'a> Lexer<'a> {
                 // As in Prometheus, a comment inside brackets may only follow a number.
                 Some(b'#') if !self.duration_only || self.brace_open => {
                     let rest = &self.text.as_bytes()[self.pos..];
-                    self.pos += line_length(rest);
+                    self.pos += first_line_length(rest);
                 }
                 _ => break,
             }
@@ -154,8 +154,9 @@ impl<'a> Lexer<'a> {
             }
             '[' => {
                 self.bracket_open = true;
-                // As in Prometheus, `got_duration` is not reset at an opening bracket. The error
-                // message for a later `[:5m]` depends on that.
+                // As in Prometheus, the lexer's flag that it has seen a duration (`got_duration`)
+                // is not reset at an opening bracket. Resetting it would change the error message
+                // for a later `[:5m]`.
                 self.got_colon = false;
                 self.duration_only = true;
                 Kind::LeftBracket
@@ -324,7 +325,7 @@ impl<'a> Lexer<'a> {
         }
 
         let word = &self.text[self.start..self.pos];
-        let kind = match lookup_keyword(word) {
+        let kind = match lookup_promql_keyword(word) {
             // A metric may also be called `fill`, so the `fill` modifiers are keywords only before
             // a parenthesis.
             Some(Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight))
@@ -403,7 +404,7 @@ impl<'a> Lexer<'a> {
         if self.scan_duration_units() {
             return self.emit_token(Kind::Duration);
         }
-        let scanned = quote(&self.text[self.start..self.pos]);
+        let scanned = quote_go_string(&self.text[self.start..self.pos]);
         self.error_at(self.start, format!("bad number or duration syntax: {scanned}"))
     }
 
@@ -471,8 +472,8 @@ impl<'a> Lexer<'a> {
         !self.peek_byte().is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit())
     }
 
-    /// Whether the text ends or has an invalid character after an exponent or separator. Such a
-    /// character is consumed.
+    /// Whether a number is malformed after its exponent marker or digit separator: the text ends,
+    /// or `.`, `_`, `e` or `E` follows. Such a character is consumed.
     fn scan_invalid_number_continuation(&mut self) -> bool {
         match self.peek_byte() {
             None => true,
@@ -521,7 +522,7 @@ fn is_letter_or_underscore(byte: u8) -> bool {
 }
 
 /// Returns the length of the first line of `rest`.
-fn line_length(rest: &[u8]) -> usize {
+fn first_line_length(rest: &[u8]) -> usize {
     rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len())
 }
 

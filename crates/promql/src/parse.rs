@@ -19,7 +19,7 @@ use model::{Labels, Matcher, number};
 use crate::ast::{Expr, Span};
 use crate::error::{Diagnostics, ParseErrors};
 use crate::lex::Lexer;
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 use crate::token::{Kind, Token};
 
 /// The experimental syntax that the parser accepts, and its size limits.
@@ -86,7 +86,7 @@ pub fn parse(text: &str, options: &ParseOptions) -> Result<Expr, ParseErrors> {
 
     match expr {
         Ok(mut expr) if parser.diagnostics.is_empty() => {
-            crate::check::type_check(text, &mut expr, &mut parser.diagnostics);
+            crate::check::type_check_promql_expr(text, &mut expr, &mut parser.diagnostics);
             parser.into_result(Ok(expr))
         }
         other => parser.into_result(other),
@@ -295,9 +295,9 @@ impl<'a> Parser<'a> {
             return (ms_to_seconds(ms), true);
         }
 
-        let value = parse_number(text).unwrap_or_else(|error| {
+        let value = parse_promql_number(text).unwrap_or_else(|error| {
             let message =
-                format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote(text));
+                format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote_go_string(text));
             self.diagnostics.push(token.span, message);
             0.0
         });
@@ -307,7 +307,7 @@ impl<'a> Parser<'a> {
     /// Returns the unquoted value of a string token. Records an error if it is not valid UTF-8.
     fn unquote_string_token(&mut self, token: Token) -> String {
         let literal = self.span_text(token.span);
-        String::from_utf8(crate::quote::unquote(literal)).unwrap_or_else(|error| {
+        String::from_utf8(crate::quote::unquote_promql_string_literal(literal)).unwrap_or_else(|error| {
             let quoted = crate::quote::quote_bytes(error.as_bytes());
             self.diagnostics.push(token.span, format!("{quoted} is not valid UTF-8"));
             String::new()
@@ -316,7 +316,7 @@ impl<'a> Parser<'a> {
 }
 
 /// Parses a PromQL number: an integer in any of Go's bases, or else a float.
-pub(crate) fn parse_number(text: &str) -> Result<f64, number::NumberError> {
+pub(crate) fn parse_promql_number(text: &str) -> Result<f64, number::NumberError> {
     match number::parse_int_with_base_prefix(text) {
         Some(integer) => Ok(integer as f64),
         None => number::parse_float(text),

@@ -15,7 +15,7 @@ const STABLE: ParseOptions = ParseOptions {
 const EXPERIMENTAL: ParseOptions = ParseOptions { unquoted_utf8_names: false, ..ParseOptions::ALL };
 
 /// Asserts that `text` parses and that its canonical text is `printed`.
-fn assert_prints_as(text: &str, printed: &str) {
+fn assert_promql_prints_as(text: &str, printed: &str) {
     match parse(text, &EXPERIMENTAL) {
         Ok(expr) => assert_eq!(expr.to_string(), printed, "{text}"),
         Err(error) => panic!("{text}: {error}"),
@@ -23,13 +23,13 @@ fn assert_prints_as(text: &str, printed: &str) {
 }
 
 /// Asserts that the first error in `text` is `message`.
-fn assert_first_error(text: &str, message: &str) {
+fn assert_first_parse_error(text: &str, message: &str) {
     let error = parse(text, &EXPERIMENTAL).expect_err(text);
     assert_eq!(error.to_string(), message, "{text}");
 }
 
 #[test]
-fn literals_parse_and_print_canonically() {
+fn promql_literals_parse_and_print_canonically() {
     for (text, printed) in [
         ("1_000_000", "1000000"),
         ("0x1F", "31"),
@@ -45,11 +45,11 @@ fn literals_parse_and_print_canonically() {
         (r#""a\"b\n\u00e9""#, r#""a\"b\né""#),
         (r"'it\'s'", "\"it's\""),
     ] {
-        assert_prints_as(text, printed);
+        assert_promql_prints_as(text, printed);
     }
 
-    assert_prints_as(r"`raw \n`", r#""raw \\n""#);
-    assert_prints_as(r#""a\xc5z""#, r#""a\xc5z""#);
+    assert_promql_prints_as(r"`raw \n`", r#""raw \\n""#);
+    assert_promql_prints_as(r#""a\xc5z""#, r#""a\xc5z""#);
     let bytes = parse(r#""a\xc5z""#, &STABLE).unwrap();
     assert_eq!((&bytes.kind, bytes.value_type()), (&ExprKind::Bytes(b"a\xc5z".to_vec()), ValueType::String));
 }
@@ -57,18 +57,18 @@ fn literals_parse_and_print_canonically() {
 #[test]
 fn operator_precedence_matches_prometheus() {
     let shape = |text: &str| -> String {
-        fn format_tree(expr: &Expr) -> String {
+        fn format_expr_with_precedence_brackets(expr: &Expr) -> String {
             match &expr.kind {
                 ExprKind::Binary(b) => {
-                    format!("[{} {} {}]", format_tree(&b.lhs), b.op.as_str(), format_tree(&b.rhs))
+                    format!("[{} {} {}]", format_expr_with_precedence_brackets(&b.lhs), b.op.as_str(), format_expr_with_precedence_brackets(&b.rhs))
                 }
                 ExprKind::Unary(minus, e) => {
-                    format!("{}[{}]", if *minus { '-' } else { '+' }, format_tree(e))
+                    format!("{}[{}]", if *minus { '-' } else { '+' }, format_expr_with_precedence_brackets(e))
                 }
                 _ => expr.to_string(),
             }
         }
-        format_tree(&parse(text, &STABLE).unwrap())
+        format_expr_with_precedence_brackets(&parse(text, &STABLE).unwrap())
     };
 
     for (text, expected) in [
@@ -99,18 +99,18 @@ fn operator_precedence_matches_prometheus() {
 
 #[test]
 fn selectors_parse_and_print_canonically() {
-    assert_prints_as(r#"up{job="a",instance!~'b.*',}"#, r#"up{instance!~"b.*",job="a"}"#);
-    assert_prints_as(r#"{"a.b", "c d"="e"}"#, r#"{"c d"="e",__name__="a.b"}"#);
-    assert_prints_as("offset offset 5m", "offset offset 5m");
-    assert_prints_as("sum + by - without", "sum + by - without");
-    assert_prints_as("fill + fill_left", "fill + fill_left");
-    assert_prints_as("foo @ 1603774568 offset -7m", "foo @ 1603774568.000 offset -7m");
-    assert_prints_as("foo offset 1w @ end()", "foo @ end() offset 1w");
-    assert_prints_as("foo[5m] @ -0.5", "foo[5m] @ -0.500");
-    assert_prints_as("foo[5m] smoothed offset 1h", "foo[5m] smoothed offset 1h");
-    assert_prints_as("anchored anchored", "anchored anchored");
-    assert_prints_as("rate(foo[1h:])[30m:6s]", "rate(foo[1h:])[30m:6s]");
-    assert_prints_as("{__name__=~\"a|b\" # comment }\n}", r#"{__name__=~"a|b"}"#);
+    assert_promql_prints_as(r#"up{job="a",instance!~'b.*',}"#, r#"up{instance!~"b.*",job="a"}"#);
+    assert_promql_prints_as(r#"{"a.b", "c d"="e"}"#, r#"{"c d"="e",__name__="a.b"}"#);
+    assert_promql_prints_as("offset offset 5m", "offset offset 5m");
+    assert_promql_prints_as("sum + by - without", "sum + by - without");
+    assert_promql_prints_as("fill + fill_left", "fill + fill_left");
+    assert_promql_prints_as("foo @ 1603774568 offset -7m", "foo @ 1603774568.000 offset -7m");
+    assert_promql_prints_as("foo offset 1w @ end()", "foo @ end() offset 1w");
+    assert_promql_prints_as("foo[5m] @ -0.5", "foo[5m] @ -0.500");
+    assert_promql_prints_as("foo[5m] smoothed offset 1h", "foo[5m] smoothed offset 1h");
+    assert_promql_prints_as("anchored anchored", "anchored anchored");
+    assert_promql_prints_as("rate(foo[1h:])[30m:6s]", "rate(foo[1h:])[30m:6s]");
+    assert_promql_prints_as("{__name__=~\"a|b\" # comment }\n}", r#"{__name__=~"a|b"}"#);
 
     let expr = parse("foo[5m] anchored @ start()", &STABLE).unwrap();
     let ExprKind::Matrix(matrix) = expr.kind else { panic!("not a range selector") };
@@ -123,15 +123,15 @@ fn selectors_parse_and_print_canonically() {
 
 #[test]
 fn durations_may_be_expressions() {
-    assert_prints_as("foo[1h / 2:step()]", "foo[1h / 2:step()]");
-    assert_prints_as("foo[ MAX_OF(step(), 5m) + 1 ]", "foo[max_of(step(), 5m) + 1]");
-    assert_prints_as("foo[(5m)]", "foo[(5m)]");
-    assert_prints_as("foo[((5m+1))]", "foo[(5m + 1)]");
-    assert_prints_as("foo offset -min_of(10s, +range())", "foo offset -min_of(10s, range())");
+    assert_promql_prints_as("foo[1h / 2:step()]", "foo[1h / 2:step()]");
+    assert_promql_prints_as("foo[ MAX_OF(step(), 5m) + 1 ]", "foo[max_of(step(), 5m) + 1]");
+    assert_promql_prints_as("foo[(5m)]", "foo[(5m)]");
+    assert_promql_prints_as("foo[((5m+1))]", "foo[(5m + 1)]");
+    assert_promql_prints_as("foo offset -min_of(10s, +range())", "foo offset -min_of(10s, range())");
     let expr = parse("foo[1.5]", &STABLE).unwrap();
     assert_eq!(expr.to_string(), "foo[1s500ms]");
     // A duration below one millisecond is not truncated.
-    assert_prints_as("foo[0.0005]", "foo[0.0005]");
+    assert_promql_prints_as("foo[0.0005]", "foo[0.0005]");
 
     let ExprKind::Matrix(matrix) = parse("foo[2*step()]", &STABLE).unwrap().kind else { panic!("no range") };
     let range = matrix.range_expr.unwrap();
@@ -141,27 +141,27 @@ fn durations_may_be_expressions() {
 
 #[test]
 fn aggregations_and_calls_parse_and_print_canonically() {
-    assert_prints_as("sum(a) by (b, \"c d\",)", "sum by (b, \"c d\") (a)");
-    assert_prints_as("SUM WITHOUT (on, bool) (a)", "sum without (on, bool) (a)");
-    assert_prints_as("count_values('v', a)", "count_values(\"v\", a)");
-    assert_prints_as("limit_ratio(-0.5, a)", "limit_ratio(-0.5, a)");
-    assert_prints_as("step() + max_of(1, end())", "step() + max_of(1, end())");
-    assert_prints_as("info(a, {b=~\".*\"})", "info(a, {b=~\".*\"})");
-    assert_prints_as("info(a, {})", "info(a, {})");
-    assert_prints_as("integral(a[1h], 2)", "integral(a[1h], 2)");
-    assert_prints_as("label_join(a, 'b', ',', 'c', 'd')", "label_join(a, \"b\", \",\", \"c\", \"d\")");
-    assert_prints_as("time()", "time()");
+    assert_promql_prints_as("sum(a) by (b, \"c d\",)", "sum by (b, \"c d\") (a)");
+    assert_promql_prints_as("SUM WITHOUT (on, bool) (a)", "sum without (on, bool) (a)");
+    assert_promql_prints_as("count_values('v', a)", "count_values(\"v\", a)");
+    assert_promql_prints_as("limit_ratio(-0.5, a)", "limit_ratio(-0.5, a)");
+    assert_promql_prints_as("step() + max_of(1, end())", "step() + max_of(1, end())");
+    assert_promql_prints_as("info(a, {b=~\".*\"})", "info(a, {b=~\".*\"})");
+    assert_promql_prints_as("info(a, {})", "info(a, {})");
+    assert_promql_prints_as("integral(a[1h], 2)", "integral(a[1h], 2)");
+    assert_promql_prints_as("label_join(a, 'b', ',', 'c', 'd')", "label_join(a, \"b\", \",\", \"c\", \"d\")");
+    assert_promql_prints_as("time()", "time()");
 }
 
 #[test]
 fn vector_matching_parses_and_prints_canonically() {
-    assert_prints_as("a + on(b) group_left(c) d", "a + on (b) group_left (c) d");
-    assert_prints_as("a + ignoring() d", "a + d");
-    assert_prints_as("a + ignoring() group_right d", "a + ignoring () group_right () d");
-    assert_prints_as("a >= bool on() d", "a >= bool on () d");
-    assert_prints_as("a + on(x) fill(1e6) d", "a + on (x) fill (1e+06) d");
-    assert_prints_as("a + fill_right(-1) fill_left(5m) d", "a + fill_left (300) fill_right (-1) d");
-    assert_prints_as("a and ignoring(x) b", "a and ignoring (x) b");
+    assert_promql_prints_as("a + on(b) group_left(c) d", "a + on (b) group_left (c) d");
+    assert_promql_prints_as("a + ignoring() d", "a + d");
+    assert_promql_prints_as("a + ignoring() group_right d", "a + ignoring () group_right () d");
+    assert_promql_prints_as("a >= bool on() d", "a >= bool on () d");
+    assert_promql_prints_as("a + on(x) fill(1e6) d", "a + on (x) fill (1e+06) d");
+    assert_promql_prints_as("a + fill_right(-1) fill_left(5m) d", "a + fill_left (300) fill_right (-1) d");
+    assert_promql_prints_as("a and ignoring(x) b", "a and ignoring (x) b");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn syntax_error_messages_match_prometheus() {
         ("\"0123456789\" 1 \"0123456789x\"", "1:14: parse error: unexpected number \"1\""),
         ("1 \"0123456789x\"", "1:3: parse error: unexpected string \"\\\"012345678\"..."),
     ] {
-        assert_first_error(text, message);
+        assert_first_parse_error(text, message);
     }
 }
 
@@ -298,15 +298,15 @@ fn semantic_error_messages_match_prometheus() {
         ("sum by (\"\") (a)", "1:9: parse error: invalid label name for grouping: \"\""),
     ] {
         if message.is_empty() {
-            assert_prints_as(text, "foo offset 1s / 0");
+            assert_promql_prints_as(text, "foo offset 1s / 0");
         } else {
-            assert_first_error(text, message);
+            assert_first_parse_error(text, message);
         }
     }
 }
 
 #[test]
-fn all_errors_are_reported_in_order() {
+fn all_promql_parse_errors_are_reported_in_order() {
     let errors = parse("abs(a[5m], 1) + rate(b)", &STABLE).unwrap_err();
     let messages: Vec<&str> = errors.0.iter().map(|e| e.message.as_str()).collect();
     assert_eq!(
@@ -339,18 +339,18 @@ fn experimental_syntax_is_rejected_by_default() {
 }
 
 #[test]
-fn every_node_has_the_span_of_its_text() {
+fn every_ast_node_has_the_span_of_its_source_text() {
     let text = "  sum by (x) (rate(foo{a=\"b\"}[5m] offset 1m)) / -(bar or 2 * baz[1h:5m] @ 3)";
     let mut texts = Vec::new();
-    fn collect_node_texts<'a>(text: &'a str, expr: &Expr, texts: &mut Vec<&'a str>) {
+    fn collect_ast_node_source_texts<'a>(text: &'a str, expr: &Expr, texts: &mut Vec<&'a str>) {
         texts.push(&text[expr.span.start as usize..expr.span.end as usize]);
-        expr.children().into_iter().for_each(|child| collect_node_texts(text, child, texts));
+        expr.children().into_iter().for_each(|child| collect_ast_node_source_texts(text, child, texts));
     }
 
     // Wrap the subquery in a function, so that the expression passes the type check.
     let text = text.replace("baz[1h:5m] @ 3", "max_over_time(baz[1h:5m] @ 3)");
     let expr = parse(&text, &STABLE).unwrap();
-    collect_node_texts(&text, &expr, &mut texts);
+    collect_ast_node_source_texts(&text, &expr, &mut texts);
     assert_eq!(
         texts,
         [
@@ -390,8 +390,8 @@ fn nesting_depth_operator_count_and_query_length_are_limited() {
     ] {
         let error = parse(&text, &EXPERIMENTAL).unwrap_err();
         assert!(error.to_string().ends_with(message), "{error}");
-        // The parser never backtracks, so the error position bounds the work done, whatever
-        // follows.
+        // The parser never backtracks, so an early error position shows that it stopped without
+        // processing the rest of the long query.
         assert!(error.0.len() == 1 && error.0[0].span.start <= 5_005, "{error}");
     }
 
@@ -406,7 +406,7 @@ fn nesting_depth_operator_count_and_query_length_are_limited() {
 }
 
 #[test]
-fn standalone_selectors_and_metrics_parse() {
+fn standalone_promql_selectors_and_label_sets_parse() {
     let matchers = parse_selector("up{a!=\"b\"}", &STABLE).unwrap();
     assert_eq!(matchers.iter().map(|m| m.name()).collect::<Vec<_>>(), ["a", "__name__"]);
     for (text, message) in [
@@ -507,12 +507,12 @@ const PIECES: &[&str] = &[
     "$",
 ];
 
-fn random_tokens() -> impl Strategy<Value = String> {
+fn random_promql_tokens() -> impl Strategy<Value = String> {
     proptest::collection::vec(proptest::sample::select(PIECES), 0..24).prop_map(|pieces| pieces.join(" "))
 }
 
 /// Generates texts that often parse, by recursively combining smaller expressions.
-fn random_expression() -> impl Strategy<Value = String> {
+fn random_promql_expression() -> impl Strategy<Value = String> {
     let leaf = proptest::sample::select(
         &[
             "foo",
@@ -578,7 +578,7 @@ fn count_binary_operators(expr: &Expr) -> usize {
 
 /// If `text` parses, asserts that its printed and prettified forms parse back to the same canonical
 /// text.
-fn assert_printing_round_trips(text: &str) {
+fn assert_promql_printing_round_trips(text: &str) {
     let Ok(expr) = parse(text, &ParseOptions::ALL) else { return };
     let printed = expr.to_string();
     let reparsed =
@@ -600,27 +600,27 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn arbitrary_text_never_panics(text in ".{0,60}") {
-        assert_printing_round_trips(&text);
+    fn promql_parser_never_panics_on_arbitrary_text(text in ".{0,60}") {
+        assert_promql_printing_round_trips(&text);
         let _ = parse_selector(&text, &STABLE);
         let _ = parse_metric(&text, &STABLE);
         let _ = crate::parse_series_description(&text, &STABLE);
     }
 
     #[test]
-    fn random_tokens_never_panic(text in random_tokens()) {
-        assert_printing_round_trips(&text);
+    fn promql_parser_never_panics_on_random_tokens(text in random_promql_tokens()) {
+        assert_promql_printing_round_trips(&text);
     }
 
     #[test]
-    fn canonical_text_is_unchanged_by_parsing_and_printing(text in random_expression()) {
-        assert_printing_round_trips(&text);
+    fn canonical_text_is_unchanged_by_parsing_and_printing(text in random_promql_expression()) {
+        assert_promql_printing_round_trips(&text);
     }
 
     #[test]
-    fn mutated_queries_never_panic(text in random_expression(), cut in 0usize..80, piece in proptest::sample::select(PIECES)) {
+    fn promql_parser_never_panics_on_mutated_queries(text in random_promql_expression(), cut in 0usize..80, piece in proptest::sample::select(PIECES)) {
         let offset = text.char_indices().map(|(offset, _)| offset).nth(cut % (text.len() + 1)).unwrap_or(text.len());
-        assert_printing_round_trips(&text[..offset]);
-        assert_printing_round_trips(&format!("{}{piece}{}", &text[..offset], &text[offset..]));
+        assert_promql_printing_round_trips(&text[..offset]);
+        assert_promql_printing_round_trips(&format!("{}{piece}{}", &text[..offset], &text[offset..]));
     }
 }

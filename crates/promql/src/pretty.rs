@@ -109,8 +109,8 @@ impl Prettifier {
 
     /// Returns the text of `expr` if it fits on one line. Stops printing as soon as it does not.
     fn try_format_on_one_line(&self, expr: &Expr) -> Option<String> {
-        // Avoid deep recursion into a long operator chain: each level adds at least one byte, so a
-        // deeper one cannot fit.
+        // Give up early on a long operator chain, to avoid deep recursion: each operator adds at
+        // least one byte, so a chain deeper than the maximum line length cannot fit on one line.
         let mut leftmost = expr;
         for _ in 0..=MAX_LINE {
             leftmost = match &leftmost.kind {

@@ -15,7 +15,7 @@ use crate::ast::{
     Aggregate, At, Binary, Cardinality, DurationExpr, DurationKind, DurationOp, Expr, ExprKind, Extended,
     MatrixSelector, Modifiers, Selector, Subquery, VectorMatching,
 };
-use crate::quote::{quote, quote_bytes};
+use crate::quote::{quote_go_string, quote_bytes};
 
 /// The options for printing expressions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,7 +63,7 @@ fn is_valid_unquoted_name(name: &str, style: Style) -> bool {
 
 /// Whether the printed `offset` expression has an unambiguous end, so that a following operator is
 /// not parsed as part of it. See `parse/duration.rs`.
-fn has_offset_expr_unambiguous_end(offset: &DurationExpr) -> bool {
+fn is_offset_expr_safe_before_operator(offset: &DurationExpr) -> bool {
     let is_atom = |duration: &DurationExpr| match &duration.kind {
         DurationKind::Number(..) | DurationKind::Step | DurationKind::Range => true,
         DurationKind::Binary(op, ..) => matches!(op, DurationOp::MinOf | DurationOp::MaxOf),
@@ -77,11 +77,11 @@ fn has_offset_expr_unambiguous_end(offset: &DurationExpr) -> bool {
 
 /// Whether the text of `offset` starts with a parenthesis, in which case it is parsed together with
 /// the operators in it.
-fn begins_with_parenthesis(offset: &DurationExpr) -> bool {
+fn offset_expr_begins_with_parenthesis(offset: &DurationExpr) -> bool {
     match &offset.kind {
         DurationKind::Paren(_) => true,
         DurationKind::Binary(op, lhs, _) if !matches!(op, DurationOp::MinOf | DurationOp::MaxOf) => {
-            begins_with_parenthesis(lhs)
+            offset_expr_begins_with_parenthesis(lhs)
         }
         _ => false,
     }
@@ -97,7 +97,7 @@ impl Printer<'_> {
     pub(crate) fn write_expr(&mut self, expr: &Expr) -> fmt::Result {
         match &expr.kind {
             ExprKind::Number { value, is_duration } => self.write_number(*value, *is_duration),
-            ExprKind::String(text) => self.out.write_str(&quote(text)),
+            ExprKind::String(text) => self.out.write_str(&quote_go_string(text)),
             ExprKind::Bytes(bytes) => self.out.write_str(&quote_bytes(bytes)),
             ExprKind::Selector(selector) => self.write_selector(selector),
             ExprKind::Matrix(matrix) => self.write_range_selector(matrix),
@@ -186,7 +186,7 @@ impl Printer<'_> {
         if is_valid_unquoted_name(name, self.style) {
             self.out.write_str(name)
         } else {
-            self.out.write_str(&quote(name))
+            self.out.write_str(&quote_go_string(name))
         }
     }
 
@@ -220,7 +220,7 @@ impl Printer<'_> {
             self.out.write_char(')')?;
         }
 
-        let format_value = number::format_float_g;
+        let format_value = number::format_float_in_go_g_format;
         match (matching.fill_left, matching.fill_right) {
             (Some(left), Some(right)) if left == right => write!(self.out, " fill ({})", format_value(left)),
             (left, right) => {
@@ -246,7 +246,7 @@ impl Printer<'_> {
     fn write_range_selector(&mut self, matrix: &MatrixSelector) -> fmt::Result {
         self.write_name_and_matchers(&matrix.selector)?;
         self.out.write_char('[')?;
-        self.write_ms_or_expr(matrix.range_ms, matrix.range_expr.as_ref())?;
+        self.write_duration_literal_or_expr(matrix.range_ms, matrix.range_expr.as_ref())?;
         self.out.write_char(']')?;
         let selector = &matrix.selector;
         self.write_selector_modifiers(&selector.modifiers, |p| {
@@ -258,10 +258,10 @@ impl Printer<'_> {
     /// Writes the `[range:step]` of a subquery and its modifiers.
     pub(crate) fn write_subquery_suffix(&mut self, subquery: &Subquery) -> fmt::Result {
         self.out.write_char('[')?;
-        self.write_ms_or_expr(subquery.range_ms, subquery.range_expr.as_ref())?;
+        self.write_duration_literal_or_expr(subquery.range_ms, subquery.range_expr.as_ref())?;
         self.out.write_char(':')?;
         if subquery.step_expr.is_some() || subquery.step_ms != 0 {
-            self.write_ms_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
+            self.write_duration_literal_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
         }
         self.out.write_char(']')?;
         self.write_selector_modifiers(&subquery.modifiers, |p| p.write_at_modifier(&subquery.modifiers))
@@ -274,7 +274,7 @@ impl Printer<'_> {
         modifiers: &Modifiers,
         write_others: impl FnOnce(&mut Self) -> fmt::Result,
     ) -> fmt::Result {
-        if modifiers.offset_expr.as_ref().is_some_and(|offset| !has_offset_expr_unambiguous_end(offset)) {
+        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_offset_expr_safe_before_operator(offset)) {
             self.write_offset(modifiers)?;
             write_others(self)
         } else {
@@ -283,7 +283,7 @@ impl Printer<'_> {
         }
     }
 
-    fn write_ms_or_expr(&mut self, ms: i64, expr: Option<&DurationExpr>) -> fmt::Result {
+    fn write_duration_literal_or_expr(&mut self, ms: i64, expr: Option<&DurationExpr>) -> fmt::Result {
         match expr {
             Some(expr) => self.write_duration_expr(expr),
             None => self.out.write_str(&format_duration(ms)),
@@ -352,7 +352,7 @@ impl Printer<'_> {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if has_offset_expr_unambiguous_end(offset) || begins_with_parenthesis(offset) {
+                if is_offset_expr_safe_before_operator(offset) || offset_expr_begins_with_parenthesis(offset) {
                     return self.write_duration_expr(offset);
                 }
                 self.out.write_char('(')?;
@@ -400,7 +400,7 @@ impl Printer<'_> {
     /// Formats a matcher in PromQL syntax, with Go's quoting.
     fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
-        let name = if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote(name) };
-        format!("{name}{}{}", matcher.match_op().as_str(), quote(matcher.value()))
+        let name = if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote_go_string(name) };
+        format!("{name}{}{}", matcher.match_op().as_str(), quote_go_string(matcher.value()))
     }
 }

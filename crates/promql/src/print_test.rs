@@ -9,12 +9,12 @@ fn assert_prettifies_as(text: &str, expected: &str) {
 }
 
 #[test]
-fn short_expressions_stay_on_a_line() {
+fn prettifier_keeps_short_expressions_on_one_line() {
     assert_prettifies_as("sum   by( a )(rate(foo [ 5m ]))+1", "sum by (a) (rate(foo[5m])) + 1");
 }
 
 #[test]
-fn long_expressions_are_broken_at_operators_and_parentheses() {
+fn prettifier_breaks_long_expressions_at_operators_and_parentheses() {
     let long = "a_metric_with_a_rather_long_name_that_fills_the_line{label=\"value\"}";
     assert_prettifies_as(
         &format!("sum by (job) (rate({long}[5m])) / on (job) group_left () -(count by (job) ({long}))"),

@@ -2,12 +2,12 @@
 //!
 //! Not here: finding where a literal ends and whether its escapes are well formed (`lex.rs`).
 
-pub use model::quote::{escape_for_terminal, push_quoted, quote, quote_bytes, quote_char};
+pub use model::quote::{escape_for_terminal, push_go_quoted_string, quote_go_string, quote_bytes, quote_char};
 
 /// Returns the bytes that a string literal denotes. `literal` includes its quotes: `"`, `'`, or
 /// backticks, within which there are no escapes. The lexer has validated the escapes; an unknown
 /// one yields its character.
-pub(crate) fn unquote(literal: &str) -> Vec<u8> {
+pub(crate) fn unquote_promql_string_literal(literal: &str) -> Vec<u8> {
     let inner = &literal[1..literal.len() - 1];
     if literal.starts_with('`') || !inner.contains('\\') {
         return inner.as_bytes().to_vec();
@@ -69,7 +69,7 @@ mod tests {
             (r#""\x41\101\u00e9\U0001F600""#, "AAé😀".as_bytes()),
             (r#""a\xc5z""#, b"a\xc5z"),
         ] {
-            assert_eq!(unquote(literal), bytes, "{literal}");
+            assert_eq!(unquote_promql_string_literal(literal), bytes, "{literal}");
         }
     }
 }

@@ -32,7 +32,7 @@ fn add_or_subtract_histogram_counts(
     Ok(Histogram { count: a.count + sign * b.count, ..a.clone() })
 }
 
-fn assert_expands_to(text: &str, labels: &[(&str, &str)], values: &str) {
+fn assert_series_notation_expands_to(text: &str, labels: &[(&str, &str)], values: &str) {
     let series = parse_series_description(text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{text}: {e}"));
     assert_eq!(series.labels.iter().collect::<Vec<_>>(), labels, "{text}");
     let shown: Vec<String> = series
@@ -47,35 +47,35 @@ fn assert_expands_to(text: &str, labels: &[(&str, &str)], values: &str) {
 #[test]
 fn float_series_descriptions_expand_to_their_values() {
     let up = &[("__name__", "up")][..];
-    assert_expands_to("up 1 -2.5 .5 1e3 0", up, "1 -2.5 0.5 1000 0");
-    assert_expands_to("up 1+2x3 _ _x2 stale", up, "1 3 5 7 _ _ _ stale");
-    assert_expands_to("up 10-5x2 1x2", up, "10 5 0 1 1 1");
-    assert_expands_to("up Inf -inf nan", up, "inf -inf NaN");
-    assert_expands_to("up", up, "");
-    assert_expands_to(
+    assert_series_notation_expands_to("up 1 -2.5 .5 1e3 0", up, "1 -2.5 0.5 1000 0");
+    assert_series_notation_expands_to("up 1+2x3 _ _x2 stale", up, "1 3 5 7 _ _ _ stale");
+    assert_series_notation_expands_to("up 10-5x2 1x2", up, "10 5 0 1 1 1");
+    assert_series_notation_expands_to("up Inf -inf nan", up, "inf -inf NaN");
+    assert_series_notation_expands_to("up", up, "");
+    assert_series_notation_expands_to(
         "up{job=\"a } b\", \"c.d\"='e'} 1",
         &[("__name__", "up"), ("c.d", "e"), ("job", "a } b")],
         "1",
     );
-    assert_expands_to("{\"a b\", c=`\\`} 1", &[("__name__", "a b"), ("c", "\\")], "1");
-    assert_expands_to("温度.x{é=\"1\"} 1", &[("__name__", "温度.x"), ("é", "1")], "1");
+    assert_series_notation_expands_to("{\"a b\", c=`\\`} 1", &[("__name__", "a b"), ("c", "\\")], "1");
+    assert_series_notation_expands_to("温度.x{é=\"1\"} 1", &[("__name__", "温度.x"), ("é", "1")], "1");
 }
 
 #[test]
 fn histogram_series_descriptions_expand_to_their_values() {
     let h = &[("__name__", "h")][..];
-    assert_expands_to("h {{}} {{ }}", h, "{s0 c0 +[]@0 -[]} {s0 c0 +[]@0 -[]}");
-    assert_expands_to(
+    assert_series_notation_expands_to("h {{}} {{ }}", h, "{s0 c0 +[]@0 -[]} {s0 c0 +[]@0 -[]}");
+    assert_series_notation_expands_to(
         "h {{schema:1 sum:-0.3 count:3.1 z_bucket:7.1 z_bucket_w:0.05 buckets:[5.1 10 7] offset:-3 n_buckets:[4.1 5] n_offset:-5}}",
         h,
         "{s1 c3.1 +[5.1, 10.0, 7.0]@-3 -[4.1, 5.0]}",
     );
-    assert_expands_to(
+    assert_series_notation_expands_to(
         "h {{count:1}}x1 {{count:5}}-{{count:2}}x2",
         h,
         "{s0 c1 +[]@0 -[]} {s0 c1 +[]@0 -[]} {s0 c5 +[]@0 -[]} {s0 c3 +[]@0 -[]} {s0 c1 +[]@0 -[]}",
     );
-    assert_expands_to("h {{counter_reset_hint:gauge count:2}}", h, "{s0 c2 +[]@0 -[] Gauge}");
+    assert_series_notation_expands_to("h {{counter_reset_hint:gauge count:2}}", h, "{s0 c2 +[]@0 -[] Gauge}");
 
     let custom =
         parse_series_description("h {{schema:-53 custom_values:[5 10] buckets:[1 2 3]}}", &ParseOptions::ALL)
@@ -89,7 +89,7 @@ fn histogram_series_descriptions_expand_to_their_values() {
 }
 
 #[test]
-fn errors_report_their_position() {
+fn series_notation_parse_errors_include_line_and_column() {
     for (text, message) in [
         (
             "up foo",
@@ -147,7 +147,7 @@ fn start_timestamp_lines_parse() {
 }
 
 #[test]
-fn value_limit_applies_only_to_values_that_are_actually_expanded() {
+fn series_notation_value_limit_counts_only_expanded_values() {
     let series = parse_series_description("up 0 1+1x99999999999 5", &ParseOptions::ALL).unwrap();
     let mut no_histograms = |_: &_, _: &_, _| Err(String::new());
     let first = series.expand_series_notation_with_limit(3, &mut no_histograms).unwrap();

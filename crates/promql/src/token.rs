@@ -1,7 +1,7 @@
 //! Tokens: their kinds, the keywords, and their descriptions in error messages.
 
 use crate::ast::{AggregateOp, BinaryOp, Span};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 /// The kind of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub(crate) struct Token {
 
 /// Returns the token kind of `word` if it is a keyword, an operator or a special number, ignoring
 /// case.
-pub(crate) fn lookup_keyword(word: &str) -> Option<Kind> {
+pub(crate) fn lookup_promql_keyword(word: &str) -> Option<Kind> {
     let mut lower = [0u8; 12];
     let lower = lower.get_mut(..word.len())?;
     lower.copy_from_slice(word.as_bytes());
@@ -181,24 +181,24 @@ impl Token {
     pub(crate) fn describe_for_error(&self, text: &str) -> String {
         match self.kind {
             Kind::Eof => "end of input".to_owned(),
-            Kind::Identifier => format!("identifier {}", quote(text)),
-            Kind::MetricIdentifier => format!("metric identifier {}", quote(text)),
-            Kind::Number => format!("number {}", quote_truncated(text)),
-            Kind::Duration => format!("duration {}", quote_truncated(text)),
-            Kind::String => format!("string {}", quote_truncated(text)),
+            Kind::Identifier => format!("identifier {}", quote_go_string(text)),
+            Kind::MetricIdentifier => format!("metric identifier {}", quote_go_string(text)),
+            Kind::Number => format!("number {}", quote_first_ten_chars(text)),
+            Kind::Duration => format!("duration {}", quote_first_ten_chars(text)),
+            Kind::String => format!("string {}", quote_first_ten_chars(text)),
             Kind::Operator(_) | Kind::At | Kind::EqualRegex | Kind::NotRegex => format!("<op:{text}>"),
             Kind::Aggregator(_) => format!("<aggr:{text}>"),
             Kind::Keyword(_) => format!("<{text}>"),
-            _ => quote_truncated(text),
+            _ => quote_first_ten_chars(text),
         }
     }
 }
 
 /// Quotes `text`, truncated to ten characters.
-fn quote_truncated(text: &str) -> String {
+fn quote_first_ten_chars(text: &str) -> String {
     if text.len() <= 10 {
-        return quote(text);
+        return quote_go_string(text);
     }
     let cut = text.char_indices().nth(10).map_or(text.len(), |(offset, _)| offset);
-    format!("{}...", quote(&text[..cut]))
+    format!("{}...", quote_go_string(&text[..cut]))
 }

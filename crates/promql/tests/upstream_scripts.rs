@@ -1,7 +1,7 @@
 //! Parses every query and series of Prometheus's own test scripts, which are not part of the repository: the
 //! environment variable `ISOBAR_PROMQLTEST_DIR` names their directory. Without it the test is skipped.
 //!
-//! Not here: evaluating them (`tests`).
+//! The crate `tests` evaluates the scripts; this test only parses them.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use promql::{ParseOptions, parse, parse_metric, parse_series_description};
     clippy::disallowed_methods,
     reason = "the test's data directory is configured by an environment variable"
 )]
-fn scripts_dir() -> Option<PathBuf> {
+fn upstream_promql_test_scripts_dir() -> Option<PathBuf> {
     std::env::var_os("ISOBAR_PROMQLTEST_DIR").map(PathBuf::from)
 }
 
@@ -46,7 +46,7 @@ fn query_from_eval_line(line: &str) -> Option<&str> {
 
 #[test]
 fn every_upstream_promql_test_script_parses() {
-    let Some(dir) = scripts_dir() else {
+    let Some(dir) = upstream_promql_test_scripts_dir() else {
         println!(
             "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value"
         );

@@ -44,7 +44,7 @@ impl Frontend {
         options: &Options,
     ) -> Vec<TimedResult> {
         // With the query log enabled, the expressions run separately so that each gets a log line.
-        if texts.len() > 1 && !self.inner().query_log.is_enabled() {
+        if texts.len() > 1 && !self.shared_state().query_log.is_enabled() {
             match self
                 .run_query_recording_metrics(
                     "rules",
@@ -74,7 +74,7 @@ impl Frontend {
         time_ms: i64,
         options: &Options,
     ) -> Result<Option<Vec<TimedResult>>, QueryError> {
-        let inner = self.inner();
+        let inner = self.shared_state();
         let call = self.begin_query_tracking("rules", texts.join("; "), options);
         let run = async {
             let grid = StepGrid::for_instant_query(time_ms);
@@ -118,7 +118,7 @@ impl Frontend {
             exprs.iter().flatten().for_each(|expr| self.record_metrics_read_by_expr(&call.tenant, expr));
             let permit = self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
             inner.metrics.queue.observe(permit.wait_time.as_secs_f64());
-            let snapshots = snapshot::take_all_shard_snapshots_with_retries(
+            let snapshots = snapshot::take_all_shard_read_snapshots_with_retries(
                 reader,
                 &all_shards,
                 call.level,
@@ -151,7 +151,7 @@ impl Frontend {
                     let context = EvalContext { budget: Arc::clone(&budget), ..context.clone() };
                     let value = expr.and_then(|expr| {
                         let result =
-                            engine::evaluate(&expr, grid, &source, &context).map_err(model::Failure::from)?;
+                            engine::evaluate_promql_query(&expr, grid, &source, &context).map_err(model::Failure::from)?;
                         budget.check_sample_limit()?;
                         account.reserve_memory_for_query_result(budget.used_bytes())?;
                         Ok(result.value)

@@ -75,7 +75,7 @@ pub struct Region {
     /// Sends query fragments and lookup requests to the region, limiting their concurrency and
     /// duration.
     gate: Arc<RegionGate>,
-    /// The region's series without the region label, for reads of raw samples.
+    /// Reads raw samples from the region, without adding the region label to its series.
     pub raw: Arc<dyn SeriesSource>,
     /// The third-party store that `raw` reads from, if the region does not run Isobar.
     store: Option<Arc<Store>>,
@@ -102,7 +102,7 @@ impl Region {
 
     /// Whether the region may have series that match `matchers` in `range`. Returns `false` only if
     /// it certainly has none.
-    fn may_have_series(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
+    fn may_have_matching_series(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
         let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
         self.label.as_ref().is_none_or(|label| {
             region_matchers.all(|matcher| matcher.matches(label))
@@ -254,7 +254,7 @@ impl ShardReader for Federation {
             return self.local_reader.shards_for_selector(tenant, matchers, range);
         }
         let candidates =
-            (0..).zip(&regions.1).filter(|(_, region)| region.may_have_series(tenant, matchers, range));
+            (0..).zip(&regions.1).filter(|(_, region)| region.may_have_matching_series(tenant, matchers, range));
         candidates.map(|(index, _)| ShardId(index)).collect()
     }
 
@@ -282,8 +282,9 @@ impl ShardReader for Federation {
 
     fn shard_map_epoch(&self) -> Epoch {
         let regions = self.regions.load();
-        // The number of configuration changes serves as the epoch, so a running query selects its
-        // regions again if they change, as it does with shards.
+        // With federation, the number of changes to the configured regions serves as the shard
+        // map's epoch. A running query then notices a change and selects its regions again, as it
+        // does for shards.
         if regions.1.is_empty() { self.local_reader.shard_map_epoch() } else { Epoch(regions.0) }
     }
 

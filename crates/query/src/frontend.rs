@@ -21,7 +21,7 @@ pub(crate) use self::call::CallContext;
 use crate::config::Config;
 use crate::distributed::candidates::{self, SelectorScope};
 use crate::distributed::fan_out::{
-    FanOut, NodeShards, are_all_shards_local, failed_due_to_shard_move, reads_from_regions,
+    FanOut, NodeShards, are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader,
 };
 use crate::distributed::union::ShardUnion;
 use crate::distributed::{explain, snapshot};
@@ -60,9 +60,9 @@ pub struct Options {
     /// Collects the regions that are missing from a partial response. If unset, a response is
     /// complete or an error.
     pub missing_regions: Option<MissingRegions>,
-    /// Whether this is a read of raw samples by a multi-region frontend. It uses a separate permit
-    /// pool, because that frontend's queries may hold all query permits on this node while they
-    /// wait for the read.
+    /// Whether this is a read of raw samples by a multi-region query frontend. Such reads have
+    /// their own concurrency limit, because that frontend's queries may hold all query permits on
+    /// this node while they wait for the read.
     pub for_frontend: bool,
     /// Whether this is a raw read for the server's own purposes, which does not count towards the
     /// usage statistics of the metrics that it reads.
@@ -108,8 +108,8 @@ pub struct QueryOutcome {
 pub struct Frontend {
     shard_reader: Arc<dyn ShardReader>,
     inner: Arc<Inner>,
-    /// If set, matchers on the region label are compared with this cluster's region name in the
-    /// given federation (set of regions).
+    /// If set, a query's matchers on the region label are compared with the name that this cluster
+    /// has in the given federation (set of regions).
     local_federation: Option<Arc<Federation>>,
     priority: Priority,
     is_for_global_rules: bool,
@@ -128,15 +128,16 @@ pub(crate) struct Inner {
     /// UI never waits for dashboards.
     evaluation_pool: PermitPool,
     lookup_pool: PermitPool,
-    /// Permits for the leaf parts of distributed queries, started by this node or another. See
-    /// `runner.rs` for why they have a separate pool.
+    /// Concurrency permits for the fragments of distributed queries that read this node's shards.
+    /// They are separate from those of whole queries, or nodes that wait for each other's fragments
+    /// could deadlock.
     leaf_pool: PermitPool,
-    /// Rules have their own evaluation and leaf pools, so that they never queue behind ad-hoc
-    /// queries.
+    /// Rule queries have their own concurrency permits for evaluations and for query fragments, so
+    /// that they never queue behind ad-hoc queries.
     rule_evaluation_pool: PermitPool,
     rule_leaf_pool: PermitPool,
-    /// Permits for global rules, which have no other limit on their concurrency and must not delay
-    /// local rules.
+    /// Concurrency permits for the queries of global (multi-region) rules, which have no other
+    /// limit on their concurrency and must not delay local rules.
     global_rule_pool: PermitPool,
     region_reads: RegionReadPools,
     pub(crate) active_queries: Arc<ActiveQueryTable>,
@@ -146,7 +147,7 @@ pub(crate) struct Inner {
 }
 
 /// Returns the sample counts of each evaluation step, or an empty list if they were not collected.
-fn samples_per_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
+fn sample_counts_per_query_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
     let Some(counts) = counts else { return Vec::new() };
     let to_step_samples =
         |(step, (all, new))| StepSamples { time: counts.step_grid().time_at_step(step), total: all, new };
@@ -203,7 +204,7 @@ impl Frontend {
 
     /// Returns a frontend over all regions that uses the permits of global rules.
     pub fn frontend_for_global_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { is_for_global_rules: true, ..self.with_shard_reader(federation).with_rule_priority() }
+        Self { is_for_global_rules: true, ..self.with_shard_reader(federation).with_high_priority_for_rule_queries() }
     }
 
     /// Returns a query frontend for rules that read only this region. An expression may select this
@@ -213,10 +214,11 @@ impl Frontend {
         Self { local_federation: Some(federation), ..self.clone() }
     }
 
-    /// Returns a frontend that uses the permits of rules, evaluates at the priority of writes and
-    /// has precedence for memory. This also applies to the fragments that it sends to other nodes.
+    /// Returns a query frontend for rule queries: it uses the concurrency permits reserved for
+    /// rules, runs at the same thread priority as writes, and has precedence for memory. This also
+    /// applies to the query fragments that it sends to other nodes.
     #[must_use]
-    pub fn with_rule_priority(self) -> Self {
+    pub fn with_high_priority_for_rule_queries(self) -> Self {
         Self { priority: Priority::Normal, ..self }
     }
 
@@ -224,7 +226,7 @@ impl Frontend {
         self.shard_reader.as_ref()
     }
 
-    pub(crate) fn inner(&self) -> &Inner {
+    pub(crate) fn shared_state(&self) -> &Inner {
         &self.inner
     }
 
@@ -249,7 +251,8 @@ impl Frontend {
         }
     }
 
-    /// Returns the permit pool for parts of distributed queries at this frontend's priority.
+    /// Returns the pool of concurrency permits for fragments of distributed queries at this
+    /// frontend's priority.
     pub(crate) fn query_fragment_permit_pool(&self) -> &PermitPool {
         match self.priority {
             Priority::Low => &self.inner.leaf_pool,
@@ -257,8 +260,8 @@ impl Frontend {
         }
     }
 
-    /// Returns the permit pool for reading the raw samples of the selectors in `scopes`, or `None`
-    /// if this is not a multi-region frontend.
+    /// Returns the pool of permits that limits concurrent reads from other regions of the raw
+    /// samples of the selectors in `scopes`, or `None` if this is not a multi-region frontend.
     pub(crate) fn region_read_permit_pool(
         &self,
         tenant: &TenantId,
@@ -267,7 +270,7 @@ impl Frontend {
         let Inner { config, metrics, region_reads, .. } = &*self.inner;
         let create =
             || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
-        reads_from_regions(self.shard_reader()).then(|| {
+        is_cross_region_reader(self.shard_reader()).then(|| {
             region_reads.get_or_create_permit_pool(
                 (
                     candidates::candidate_shards_for_selectors(self.shard_reader(), tenant, scopes),
@@ -281,7 +284,7 @@ impl Frontend {
     /// Returns the query frontend that evaluates subexpressions of another node's query, with rule
     /// priority if `is_rule`.
     pub(crate) fn frontend_for_peer_query(&self, is_rule: bool) -> Self {
-        if is_rule { self.clone().with_rule_priority() } else { self.clone() }
+        if is_rule { self.clone().with_high_priority_for_rule_queries() } else { self.clone() }
     }
 
     /// Sets the default step of subqueries in ms (at least 1), which follows
@@ -357,7 +360,7 @@ impl Frontend {
             QueryBudget::new(self.inner.config.max_memory_bytes),
         );
         let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
-        explain::explain_plan(self.shard_reader(), &expr, grid, &context, &groups, overlapping)
+        explain::explain_query_plan_as_json(self.shard_reader(), &expr, grid, &context, &groups, overlapping)
     }
 
     /// Returns the running queries, oldest first.
@@ -549,8 +552,8 @@ impl Frontend {
             let fan_out = self.new_query_fan_out(call, epoch);
             let distributed =
                 fan_out.evaluate_query(&expr, grid, &context, groups, overlapping, permit).await?;
-            // The fan-out returns `None` if the shard map has changed. The loop then locates the
-            // shards again.
+            // The distributed evaluation returns `None` if the shard map changed meanwhile. The
+            // next iteration then looks up the nodes of the shards again.
             if let Some(distributed) = distributed {
                 break (
                     distributed.result,
@@ -576,7 +579,7 @@ impl Frontend {
             peak_bytes: call.budget.peak_bytes(),
             shards,
             network,
-            steps: samples_per_step(steps.as_deref()),
+            steps: sample_counts_per_query_step(steps.as_deref()),
         };
         let annotations = result.annotations.iter().cloned().collect();
         Ok(QueryOutcome { value: result.value, annotations, stats })
@@ -596,7 +599,7 @@ impl Frontend {
         let may_be_small = source.supports_inline_reads()
             && crate::scheduler::inline::may_run_on_async_runtime(&expr, &context);
         let work = move || {
-            let result = engine::evaluate(&expr, grid, &source, &context);
+            let result = engine::evaluate_promql_query(&expr, grid, &source, &context);
             result.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
 
@@ -707,7 +710,7 @@ impl Frontend {
         call: &CallContext,
     ) -> Result<ShardUnion, QueryError> {
         let inner = &self.inner;
-        let snapshots = snapshot::take_all_shard_snapshots_with_retries(
+        let snapshots = snapshot::take_all_shard_read_snapshots_with_retries(
             self.shard_reader(),
             shards,
             call.level,
@@ -785,7 +788,7 @@ mod tests {
             Arc::new(SystemClock::new()),
             &mut Registry::default(),
         );
-        let rules = queries.clone().with_rule_priority();
+        let rules = queries.clone().with_high_priority_for_rule_queries();
         let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 

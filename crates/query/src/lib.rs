@@ -73,5 +73,5 @@ pub use memory::{HeldResult, QueryMemory, ResultMemory};
 pub use metric_reads::{MetricReads, ReadCount, format_matcher};
 pub use raw::RawSelection;
 pub use scheduler::active_queries::ActiveQuery;
-pub use scheduler::threads::{spawn_compute_task, spawn_encoding_task, yield_if_time_slice_expired};
+pub use scheduler::threads::{spawn_compute_task, spawn_response_encoding_task, yield_if_time_slice_expired};
 pub use stats::{NetworkStats, QueryStats, RegionCost, StepSamples, Timings};

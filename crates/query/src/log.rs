@@ -181,7 +181,7 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     #[test]
-    fn lines_have_prometheus_fields_and_an_unopenable_file_is_rejected() {
+    fn query_log_has_prometheus_fields_and_rejects_an_unopenable_file() {
         let metrics = Metrics::register(&mut Registry::default(), 1);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queries.log");

@@ -170,8 +170,8 @@ impl Shared {
             state.measured_at = Some(now);
             let non_query_bytes =
                 (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.total_query_memory_bytes());
-            // Queries always keep an eighth of the budget, because they are needed to investigate a
-            // node that is short of memory.
+            // However much memory the rest of the process uses, queries keep at least an eighth of
+            // their budget, because they are needed to investigate a node that is short of memory.
             state.ledger.capacity =
                 self.max_process_bytes.saturating_sub(non_query_bytes).clamp(self.budget / 8, self.budget);
             self.capacity.set(state.ledger.capacity.cast_signed());
@@ -182,12 +182,13 @@ impl Shared {
     fn preempt_queries_over_capacity(&self) {
         let mut state = self.lock_and_update_memory_capacity();
         for id in state.ledger.select_queries_over_memory_capacity() {
-            self.preempt_query(&mut state, id);
+            self.preempt_query_to_free_memory(&mut state, id);
         }
     }
 
-    /// Updates the memory gauge, the peak usage and the turnover. Must be called after each change
-    /// to the memory that queries hold.
+    /// Updates the query memory gauge, the peak usage, and the count of bytes reserved or freed
+    /// since the allocator was last purged. Must be called after each change to the memory that
+    /// queries hold.
     fn record_memory_usage(&self, state: &mut State) {
         let total = state.ledger.total_query_memory_bytes();
         let now = Instant::now();
@@ -203,9 +204,10 @@ impl Shared {
     /// eighth of the budget since the last purge. Must be called before a query allocates memory
     /// that others have freed.
     ///
-    /// The allocator keeps freed pages for a second, and only for the threads of one arena, so
-    /// queries that take turns would occupy several times the budget. Reservations count too,
-    /// because a purge skips an arena that the allocator's background thread is working on.
+    /// The allocator keeps freed pages for a second and reuses them only for threads of the same
+    /// arena, so consecutive queries on different threads would occupy several times the budget.
+    /// Reserving memory also counts towards the next purge, because a purge skips an arena that the
+    /// allocator's background thread is working on.
     fn purge_allocator_if_due(&self, mut state: MutexGuard<'_, State>) {
         if state.turnover >= self.budget / 8 {
             state.turnover = 0;
@@ -214,7 +216,7 @@ impl Shared {
         }
     }
 
-    fn preempt_query(&self, state: &mut State, id: u64) {
+    fn preempt_query_to_free_memory(&self, state: &mut State, id: u64) {
         let Some(holder) = state.ledger.holders.get_mut(&id) else { return };
         let stage = if holder.is_sending_result() { "response" } else { "evaluation" };
         let now = Instant::now();

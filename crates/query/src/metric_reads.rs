@@ -63,8 +63,9 @@ impl MetricReads {
             return self.add_read_count(true, name.value(), (1, now));
         }
 
-        // If the selector has a metric name pattern, keep only its name matchers, because dashboard
-        // variables create countless variants of the others.
+        // If the selector matches the metric name by regex, count the read under its `__name__`
+        // matchers only, because dashboard variables create countless variants of the other
+        // matchers.
         let has_pattern =
             name_matchers().any(|matcher| matcher.match_op() == MatchOp::Regex && !matcher.matches("_"));
         let kept = matchers
@@ -92,8 +93,8 @@ impl MetricReads {
 /// Formats a matcher as PromQL, quoting its name if required.
 pub fn format_matcher(matcher: &Matcher) -> String {
     let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
-    let name = if is_plain { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
-    format!("{name}{}{}", matcher.match_op().as_str(), golang::quote(matcher.value()))
+    let name = if is_plain { matcher.name().to_owned() } else { golang::quote_go_string(matcher.name()) };
+    format!("{name}{}{}", matcher.match_op().as_str(), golang::quote_go_string(matcher.value()))
 }
 
 /// Collects the selectors of the series that `expr` reads. The second argument of `info()` is
@@ -126,8 +127,8 @@ impl Frontend {
         tenant: &TenantId,
         selectors: impl Iterator<Item = &'m [Matcher]>,
     ) {
-        let now = self.inner().clock.now_ms();
-        let mut reads = self.inner().metric_reads.lock();
+        let now = self.shared_state().clock.now_ms();
+        let mut reads = self.shared_state().metric_reads.lock();
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
             reads
                 .entry(tenant.clone())
@@ -142,7 +143,7 @@ impl Frontend {
         &self,
         visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T,
     ) -> T {
-        visit(&mut self.inner().metric_reads.lock())
+        visit(&mut self.shared_state().metric_reads.lock())
     }
 }
 
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn read_counts_are_keyed_by_name_or_selector_bounded_and_expire() {
+    fn metric_read_counts_are_kept_per_name_or_selector_with_a_size_limit_and_expiry() {
         let mut reads = MetricReads::new(0);
         for text in [
             "a{x='1'}",

@@ -89,7 +89,7 @@ impl Metrics {
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were throttled to keep the process below its CPU limit",
-            crate::scheduler::throttle::throttled_seconds_counter(),
+            crate::scheduler::throttle::query_throttled_seconds_counter(),
         );
         registry.register(
             "prometheus_engine_query_log_failures",

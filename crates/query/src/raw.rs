@@ -39,12 +39,12 @@ impl Frontend {
     ) -> Result<A, QueryError> {
         self.run_query_recording_metrics(
             kind,
-            self.select_raw_samples_without_metrics(kind, selections, options, accumulator, visit),
+            self.select_raw_samples_uninstrumented(kind, selections, options, accumulator, visit),
         )
         .await
     }
 
-    async fn select_raw_samples_without_metrics<A: Send + 'static>(
+    async fn select_raw_samples_uninstrumented<A: Send + 'static>(
         &self,
         kind: &'static str,
         mut selections: Vec<RawSelection>,

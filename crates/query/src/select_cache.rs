@@ -36,7 +36,7 @@ impl SelectCache {
         let mut seen = HashSet::new();
         let mut repeated = HashSet::new();
         for scope in scopes {
-            let key = (matchers_key(scope.matchers), scope.range);
+            let key = (cache_key_for_matchers(scope.matchers), scope.range);
             if seen.contains(&key) {
                 repeated.insert(key.0);
             } else {
@@ -47,7 +47,7 @@ impl SelectCache {
     }
 }
 
-fn matchers_key(matchers: &[Matcher]) -> String {
+fn cache_key_for_matchers(matchers: &[Matcher]) -> String {
     let mut text = String::new();
     for matcher in matchers {
         // The result is ignored because writing to a `String` cannot fail.
@@ -76,7 +76,7 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
         if cache.repeated.is_empty() {
             return self.source.select(request);
         }
-        let key = (matchers_key(&request.matchers), request.range);
+        let key = (cache_key_for_matchers(&request.matchers), request.range);
         if !cache.repeated.contains(&key.0) {
             return self.source.select(request);
         }
@@ -120,7 +120,8 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
 struct CachingIter<'a> {
     source: Box<dyn SeriesIter + 'a>,
     cache: &'a SelectCache,
-    /// The cache key. `None` once the series are cached, or turn out to be too large.
+    /// The key under which the selected series will be cached. `None` once they are cached, or turn
+    /// out to be too large.
     key: Option<(String, TimeRange)>,
     buffered: Vec<SeriesData>,
     /// The size of `buffered`, which already counts against the cache's limit.
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn only_repeated_selections_are_cached() {
+    fn series_are_cached_only_for_selectors_repeated_in_a_query_batch() {
         let counting = new_select_counting_series_source(3);
         let a = [Matcher::equal("__name__", "a")];
         let b = [Matcher::equal("__name__", "b")];

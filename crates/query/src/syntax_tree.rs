@@ -28,7 +28,7 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
             node
         }
         ExprKind::Subquery(subquery) => {
-            let mut node = modifiers_to_json(&subquery.modifiers);
+            let mut node = offset_and_at_modifiers_to_json(&subquery.modifiers);
             node["type"] = "subquery".into();
             node["expr"] = expr_to_json(&subquery.expr);
             node["range"] = subquery.range_ms.into();
@@ -74,7 +74,7 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
 }
 
 fn selector_to_json(selector: &Selector) -> Value {
-    let mut node = modifiers_to_json(&selector.modifiers);
+    let mut node = offset_and_at_modifiers_to_json(&selector.modifiers);
     node["name"] = selector.name.as_str().into();
     let matcher = |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.match_op().as_str()});
     node["matchers"] = selector.matchers.iter().map(matcher).collect();
@@ -83,7 +83,7 @@ fn selector_to_json(selector: &Selector) -> Value {
     node
 }
 
-fn modifiers_to_json(modifiers: &Modifiers) -> Value {
+fn offset_and_at_modifiers_to_json(modifiers: &Modifiers) -> Value {
     let (timestamp, edge) = match modifiers.at {
         Some(At::Time(time)) => (Some(time), None),
         Some(At::Start) => (None, Some("start")),
@@ -149,14 +149,14 @@ fn duration_expr_to_json(duration: &DurationExpr) -> Value {
 mod tests {
     use super::*;
 
-    fn assert_syntax_tree(text: &str, expected: &Value) {
+    fn assert_promql_syntax_tree_json(text: &str, expected: &Value) {
         let expr = promql::parse(text, &promql::ParseOptions::ALL).unwrap();
         assert_eq!(&expr_to_json(&expr), expected, "{text}");
     }
 
     #[test]
     fn syntax_tree_json_has_the_shape_that_clients_expect() {
-        assert_syntax_tree("1", &json!({"type": "numberLiteral", "val": "1"}));
+        assert_promql_syntax_tree_json("1", &json!({"type": "numberLiteral", "val": "1"}));
 
         let selector = |name: &str| {
             json!({
@@ -168,9 +168,9 @@ mod tests {
                 ],
             })
         };
-        assert_syntax_tree(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
+        assert_promql_syntax_tree_json(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
 
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "a + on (x) group_left (y) -b",
             &json!({
                 "type": "binaryExpr", "op": "+", "bool": false,
@@ -188,7 +188,7 @@ mod tests {
     }
 
     /// Returns the JSON node of a selector for the metric `x`, with `changes` applied.
-    fn expected_selector_json(kind: &str, changes: &Value) -> Value {
+    fn expected_selector_ast_json(kind: &str, changes: &Value) -> Value {
         let mut node = json!({
             "type": kind, "name": "x", "offset": 0, "offsetExpr": null, "timestamp": null, "startOrEnd": null,
             "anchored": false, "smoothed": false, "matchers": [{"name": "__name__", "type": "=", "value": "x"}],
@@ -198,11 +198,11 @@ mod tests {
         node
     }
 
-    fn expected_number_json(value: &str, written_as_duration: bool) -> Value {
+    fn expected_number_literal_ast_json(value: &str, written_as_duration: bool) -> Value {
         json!({"type": "numberLiteral", "val": value, "duration": written_as_duration})
     }
 
-    fn expected_duration_json(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
+    fn expected_duration_expr_ast_json(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
         json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": wrapped})
     }
 
@@ -211,78 +211,78 @@ mod tests {
     #[test]
     fn json_of_every_ast_node_kind_matches_prometheus() {
         let null = Value::Null;
-        let plain = expected_selector_json("vectorSelector", &json!({}));
-        assert_syntax_tree("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
-        assert_syntax_tree("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
-        assert_syntax_tree("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
-        assert_syntax_tree("1m", &json!({"type": "numberLiteral", "val": "60"}));
-        assert_syntax_tree("(x)", &json!({"type": "parenExpr", "expr": plain}));
-        assert_syntax_tree("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
-        assert_syntax_tree("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
-        assert_syntax_tree(
+        let plain = expected_selector_ast_json("vectorSelector", &json!({}));
+        assert_promql_syntax_tree_json("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
+        assert_promql_syntax_tree_json("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
+        assert_promql_syntax_tree_json("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
+        assert_promql_syntax_tree_json("1m", &json!({"type": "numberLiteral", "val": "60"}));
+        assert_promql_syntax_tree_json("(x)", &json!({"type": "parenExpr", "expr": plain}));
+        assert_promql_syntax_tree_json("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
+        assert_promql_syntax_tree_json("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
+        assert_promql_syntax_tree_json(
             "x @ 1.5 offset -1m",
-            &expected_selector_json("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
+            &expected_selector_ast_json("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x @ end()",
-            &expected_selector_json("vectorSelector", &json!({"startOrEnd": "end"})),
+            &expected_selector_ast_json("vectorSelector", &json!({"startOrEnd": "end"})),
         );
 
         let range = |changes: &Value| {
-            let mut node = expected_selector_json("matrixSelector", changes);
+            let mut node = expected_selector_ast_json("matrixSelector", changes);
             for (name, value) in [("range", json!(300_000)), ("rangeExpr", Value::Null)] {
                 node.as_object_mut().unwrap().entry(name).or_insert(value);
             }
             node
         };
-        assert_syntax_tree("x[5m]", &range(&json!({})));
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json("x[5m]", &range(&json!({})));
+        assert_promql_syntax_tree_json(
             "x[5m] smoothed @ start()",
             &range(&json!({"smoothed": true, "startOrEnd": "start"})),
         );
 
-        let step = expected_duration_json("step", &null, &null, false);
-        let sum = expected_duration_json("+", &step, &expected_number_json("60", true), false);
-        assert_syntax_tree(
+        let step = expected_duration_expr_ast_json("step", &null, &null, false);
+        let sum = expected_duration_expr_ast_json("+", &step, &expected_number_literal_ast_json("60", true), false);
+        assert_promql_syntax_tree_json(
             "x[step() + 1m] anchored",
             &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})),
         );
-        let wrapped = expected_duration_json("+", &null, &expected_number_json("5", false), true);
-        assert_syntax_tree(
+        let wrapped = expected_duration_expr_ast_json("+", &null, &expected_number_literal_ast_json("5", false), true);
+        assert_promql_syntax_tree_json(
             "x offset -(5)",
-            &expected_selector_json(
+            &expected_selector_ast_json(
                 "vectorSelector",
-                &json!({"offsetExpr": expected_duration_json("-", &null, &wrapped, false)}),
+                &json!({"offsetExpr": expected_duration_expr_ast_json("-", &null, &wrapped, false)}),
             ),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x offset +step()",
-            &expected_selector_json(
+            &expected_selector_ast_json(
                 "vectorSelector",
-                &json!({"offsetExpr": expected_duration_json("+", &null, &step, false)}),
+                &json!({"offsetExpr": expected_duration_expr_ast_json("+", &null, &step, false)}),
             ),
         );
-        let least = expected_duration_json(
+        let least = expected_duration_expr_ast_json(
             "min_of",
-            &expected_duration_json("range", &null, &null, false),
-            &expected_number_json("10", true),
+            &expected_duration_expr_ast_json("range", &null, &null, false),
+            &expected_number_literal_ast_json("10", true),
             false,
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x offset min_of(range(), 10s)",
-            &expected_selector_json("vectorSelector", &json!({"offsetExpr": least})),
+            &expected_selector_ast_json("vectorSelector", &json!({"offsetExpr": least})),
         );
 
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "(x)[1h:(step() * 2)] offset 1m",
             &json!({
                 "type": "subquery", "expr": {"type": "parenExpr", "expr": plain}, "range": 3_600_000, "rangeExpr": null,
                 "offset": 60_000, "offsetExpr": null, "step": 0,
-                "stepExpr": expected_duration_json("*", &step, &expected_number_json("2", false), true), "timestamp": null, "startOrEnd": null,
+                "stepExpr": expected_duration_expr_ast_json("*", &step, &expected_number_literal_ast_json("2", false), true), "timestamp": null, "startOrEnd": null,
             }),
         );
 
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "label_join(x, \"a\", \",\")",
             &json!({
                 "type": "call",
@@ -291,41 +291,41 @@ mod tests {
                 "args": [plain, {"type": "stringLiteral", "val": "a"}, {"type": "stringLiteral", "val": ","}],
             }),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "time()",
             &json!({"type": "call", "args": [],
             "func": {"name": "time", "argTypes": [], "variadic": 0, "returnType": "scalar"}}),
         );
 
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "limitk without (a) (2, x)",
             &json!({"type": "aggregation", "op": "limitk", "expr": plain, "grouping": ["a"], "without": true,
                     "param": {"type": "numberLiteral", "val": "2"}}),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "sum(x)",
             &json!({"type": "aggregation", "op": "sum", "expr": plain, "grouping": [], "without": false, "param": null}),
         );
 
         let matching = |card: &str, lhs: Value, rhs: Value| json!({"card": card, "labels": [], "on": false, "include": [], "fillValues": {"lhs": lhs, "rhs": rhs}});
         let binary = |op: &str, matching: Value, rhs: Value, returns_bool: bool| json!({"type": "binaryExpr", "op": op, "lhs": plain, "rhs": rhs, "matching": matching, "bool": returns_bool});
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x </ 1",
             &binary("</", null.clone(), json!({"type": "numberLiteral", "val": "1"}), false),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x == bool x",
             &binary("==", matching("one-to-one", null.clone(), null.clone()), plain.clone(), true),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x unless x",
             &binary("unless", matching("many-to-many", null.clone(), null.clone()), plain.clone(), false),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x + fill_right(0.5) x",
             &binary("+", matching("one-to-one", null.clone(), json!(0.5)), plain.clone(), false),
         );
-        assert_syntax_tree(
+        assert_promql_syntax_tree_json(
             "x * fill(-1) x",
             &binary("*", matching("one-to-one", json!(-1.0), json!(-1.0)), plain.clone(), false),
         );

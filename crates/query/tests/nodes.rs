@@ -61,7 +61,7 @@ impl ShardReader for Reader {
     }
 
     fn shard_map_epoch(&self) -> Epoch {
-        // A stale shard map catches up after `stale_reads` reads.
+        // Simulate a stale shard map: the next `stale_reads` calls return the previous epoch.
         let behind = self.stale_reads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         Epoch(self.cluster.epoch.load(Ordering::SeqCst) - u64::from(behind.is_ok()))
     }
@@ -101,7 +101,7 @@ impl ShardReader for Reader {
 
 /// Distributes two metrics of twelve instances over the shards by placement key. With `mixed`, each
 /// series has samples in two shards.
-fn populate_shards(mixed: bool) -> Vec<Arc<MemorySource>> {
+fn build_shards_with_test_series(mixed: bool) -> Vec<Arc<MemorySource>> {
     let mut sources = vec![MemorySource::new(); SHARDS as usize];
     for instance in 0..12i64 {
         for name in ["c_total", "d_total"] {
@@ -127,9 +127,9 @@ struct Nodes {
 }
 
 /// Builds a cluster of `nodes` nodes, or with 0 a single node that has all shards.
-fn build_cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
+fn build_test_query_cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
     let cluster = Arc::new(Cluster {
-        shards: populate_shards(overlapping),
+        shards: build_shards_with_test_series(overlapping),
         nodes,
         leaves: OnceLock::new(),
         epoch: AtomicU64::new(5),
@@ -171,10 +171,10 @@ const QUERIES: [&str; 7] = [
 ];
 
 #[tokio::test]
-async fn three_nodes_match_a_single_node_and_report_network_stats() {
+async fn queries_on_three_nodes_match_a_single_node_and_report_network_stats() {
     for overlapping in [false, true] {
-        let single_node = build_cluster(0, overlapping, &Config::default());
-        let three_nodes = build_cluster(3, overlapping, &Config::default());
+        let single_node = build_test_query_cluster(0, overlapping, &Config::default());
+        let three_nodes = build_test_query_cluster(3, overlapping, &Config::default());
         for text in QUERIES {
             let expected = run_range_query(&single_node.frontends[0], text).await.unwrap();
             assert_eq!(expected.stats.network, query::NetworkStats::default());
@@ -198,9 +198,9 @@ async fn three_nodes_match_a_single_node_and_report_network_stats() {
 }
 
 #[tokio::test]
-async fn evaluation_errors_match_a_single_node() {
-    let single_node = build_cluster(0, false, &Config::default());
-    let three_nodes = build_cluster(3, false, &Config::default());
+async fn distributed_query_errors_match_a_single_node() {
+    let single_node = build_test_query_cluster(0, false, &Config::default());
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     for text in ["c_total * on (job) d_total", "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}"] {
         let expected = run_range_query(&single_node.frontends[0], text).await.unwrap_err();
         let error = run_range_query(&three_nodes.frontends[1], text).await.unwrap_err();
@@ -211,8 +211,8 @@ async fn evaluation_errors_match_a_single_node() {
 
 #[tokio::test]
 async fn label_and_metadata_lookups_merge_results_of_all_nodes() {
-    let single_node = build_cluster(0, false, &Config::default());
-    let three_nodes = build_cluster(3, false, &Config::default());
+    let single_node = build_test_query_cluster(0, false, &Config::default());
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let selector = || vec![vec![Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap()]];
     let single_node = &single_node.frontends[0];
     let three_nodes = &three_nodes.frontends[2];
@@ -239,8 +239,8 @@ async fn label_and_metadata_lookups_merge_results_of_all_nodes() {
 }
 
 #[tokio::test]
-async fn timed_failing_node_is_retried_and_missing_shard_is_named() {
-    let three_nodes = build_cluster(3, false, &Config::default());
+async fn timed_distributed_query_retries_a_failing_node_and_names_unavailable_shards() {
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let expected = run_range_query(&three_nodes.frontends[0], QUERIES[0]).await.unwrap();
 
     three_nodes.cluster.remaining_failures.store(3, Ordering::SeqCst);
@@ -257,7 +257,7 @@ async fn timed_failing_node_is_retried_and_missing_shard_is_named() {
 
 #[tokio::test]
 async fn query_fragments_are_rejected_until_shard_maps_agree() {
-    let three_nodes = build_cluster(3, false, &Config::default());
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
 
     // If the requesting node has an outdated shard map, it locates the shards again once it has
@@ -275,7 +275,7 @@ async fn query_fragments_are_rejected_until_shard_maps_agree() {
 
 #[tokio::test]
 async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragments() {
-    let three_nodes = build_cluster(3, false, &Config::default());
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let leaf = &three_nodes.cluster.leaves.get().unwrap()[0];
     for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
         let failure = leaf.run_encoded_fragment(bytes.clone()).await.unwrap_err();
@@ -286,14 +286,14 @@ async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragme
     }
 
     let config = Config { max_memory_bytes: 2_000, ..Config::default() };
-    let small = build_cluster(3, false, &config);
+    let small = build_test_query_cluster(3, false, &config);
     let error = run_range_query(&small.frontends[0], "c_total").await.unwrap_err();
     assert!(error.to_string().contains("limit 2000 bytes"), "{error}");
 }
 
 #[tokio::test]
-async fn explain_lists_the_serving_nodes() {
-    let three_nodes = build_cluster(3, false, &Config::default());
+async fn query_explain_lists_the_serving_nodes() {
+    let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let plan = three_nodes.frontends[0]
         .explain_query("sum(c_total) + 1", 0, 60_000, 15_000, &default_query_options())
         .await
@@ -370,7 +370,7 @@ impl ShardReader for MovingShardsReader {
 
 #[tokio::test]
 async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
-    let nodes = build_cluster(1, false, &Config::default());
+    let nodes = build_test_query_cluster(1, false, &Config::default());
     let options = Options::for_tenant(TenantId::anonymous());
     for local_shards in [3, SHARDS] {
         let others = || Arc::clone(&nodes.readers[0]);
@@ -392,7 +392,7 @@ async fn tenant_limits_override_flags_on_all_nodes() {
     let limit_table = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
     for nodes in [0, 3] {
         let test_cluster =
-            build_cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
+            build_test_query_cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
         for (max_query_memory, max_query_samples, error) in [
             (0, 0, Some("limit 2000 bytes (--query.max-memory)")),
             (1_000, 0, Some("limit 1000 bytes (max_query_memory)")),
@@ -417,7 +417,7 @@ async fn tenant_limits_override_flags_on_all_nodes() {
         }
     }
 
-    let single_node = build_cluster(0, false, &Config::default());
+    let single_node = build_test_query_cluster(0, false, &Config::default());
     single_node.frontends[0]
         .set_tenant_limits(&limit_table(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
     let endless = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
@@ -429,14 +429,15 @@ async fn tenant_limits_override_flags_on_all_nodes() {
 #[tokio::test]
 async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     const BUDGET: u64 = 8 << 20;
-    let three_nodes = build_cluster(
+    let three_nodes = build_test_query_cluster(
         3,
         false,
         &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
     );
     let text = "sum(sort(c_total))";
     let grid = (0, 1_000_000, 100);
-    // An unsent response of the same tenant fills the memory budget, which all test nodes share.
+    // Fill the query memory budget, which all test nodes share, with an unsent response of the same
+    // tenant.
     let slow_client = default_query_options();
     three_nodes.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
     let response = slow_client.memory.transfer_result_memory_to_response(Some(BUDGET), 0).unwrap().unwrap();
@@ -448,7 +449,7 @@ async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     );
 
     let aborted = tokio::spawn(async move { response.wait_for_preemption().await });
-    let rules = three_nodes.frontends[0].clone().with_rule_priority();
+    let rules = three_nodes.frontends[0].clone().with_high_priority_for_rule_queries();
     rules.range_query(text, grid.0, grid.1, grid.2, &default_query_options()).await.unwrap();
     aborted.await.unwrap();
 }

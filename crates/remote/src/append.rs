@@ -18,14 +18,15 @@ pub(crate) struct AppendOutcome {
     pub(crate) report: WriteReport,
     /// The number of samples and histograms in the record, including staleness markers.
     pub(crate) samples: u32,
-    /// The number of bytes spent on series definitions.
+    /// The number of bytes in the queue record that hold the labels of series rather than samples.
     pub(crate) definition_bytes: u64,
     /// The newest timestamp in the batch, in milliseconds.
     pub(crate) max_timestamp: i64,
 }
 
-/// Encodes `batch` into `writer` as a record of `segment`.
-pub(crate) fn encode_batch(
+/// Encodes `batch` into `writer` as one record of the remote write queue, for the segment file with
+/// the number `segment`.
+pub(crate) fn encode_batch_for_remote_write_queue(
     batch: &WriteBatch,
     table: &mut SeriesTable,
     segment: u64,
@@ -41,10 +42,10 @@ pub(crate) fn encode_batch(
 
     let mut tracked = Vec::with_capacity(if batch.scrape.is_some() { batch.series.len() } else { 0 });
     let mut untracked = Vec::new();
-    // If a scrape has the same series as the previous scrape, the series numbers are reused without
-    // hashing the labels.
+    // If a scrape has the same series as the target's previous scrape, reuse the numbers that
+    // identify them in the remote write queue, without hashing their labels.
     let cached_numbers =
-        batch.scrape.map_or(Vec::new(), |mark| table.cached_series_numbers(mark.target, batch));
+        batch.scrape.map_or(Vec::new(), |mark| table.series_numbers_if_same_as_last_scrape(mark.target, batch));
     for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
         let samples = range(&batch_series.samples);
@@ -105,7 +106,7 @@ pub(crate) fn encode_batch(
             writer.write_item(&Item::Float { series, sample, start: 0 });
             outcome.samples += 1;
         }
-        table.set_last_scrape_segment(mark.target, segment);
+        table.set_queue_segment_of_last_scrape(mark.target, segment);
         writer.write_item(&Item::Scrape { target: mark.target, timestamp: mark.timestamp, untracked });
     }
     outcome
@@ -139,7 +140,7 @@ mod tests {
     /// A scrape must be encoded as the same queue record whether or not its list of series is
     /// cached.
     #[test]
-    fn queue_records_are_identical_with_and_without_the_series_list_cache() {
+    fn remote_write_queue_records_are_identical_with_and_without_the_series_list_cache() {
         let names: [&[&str]; 4] = [&["a", "b", "c"], &["b", "a"], &["a", "a"], &[]];
         let sample = Sample { timestamp: 0, value: 1.5 };
         let lists = names.map(|names| {
@@ -177,11 +178,11 @@ mod tests {
                 ..shared.clone()
             };
 
-            cache_hits += usize::from(!tables[0].cached_series_numbers(mark.target, &shared).is_empty());
-            assert!(tables[1].cached_series_numbers(mark.target, &unshared).is_empty());
+            cache_hits += usize::from(!tables[0].series_numbers_if_same_as_last_scrape(mark.target, &shared).is_empty());
+            assert!(tables[1].series_numbers_if_same_as_last_scrape(mark.target, &unshared).is_empty());
             let [cached_record, uncached_record] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
                 let mut writer = Writer::default();
-                let outcome = encode_batch(batch, &mut tables[table], segment, &mut writer);
+                let outcome = encode_batch_for_remote_write_queue(batch, &mut tables[table], segment, &mut writer);
                 (writer.out, outcome.samples, outcome.report.written)
             });
             assert_eq!(cached_record, uncached_record);

@@ -15,8 +15,8 @@ use crate::sender::Sender;
 /// is waiting. Samples sent since it was last persisted are sent again after a crash.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the file in `dir` with the remote write endpoint's queue position up to date, starting
-/// from its current content `stored`. Writes it once more when `done` is cancelled.
+/// Periodically writes a remote write endpoint's queue position to its file in `dir`, which
+/// currently holds `stored`. Writes it a last time when `done` is cancelled.
 pub(crate) async fn persist_remote_write_cursor_periodically(
     dir: PathBuf,
     sender: Arc<Sender>,
@@ -39,7 +39,7 @@ pub(crate) async fn persist_remote_write_cursor_periodically(
         let mark = outstanding.progress.queue_resume_position();
         metrics.set_unacknowledged_samples(outstanding.end.borrow().samples.saturating_sub(mark.samples));
         if mark != stored {
-            let path = cursor::file_path(&dir, &destination.settings.name);
+            let path = cursor::remote_write_cursor_file_path(&dir, &destination.settings.name);
             let written = tokio::task::spawn_blocking(move || cursor::store_cursor_file(&path, mark)).await;
             match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => (stored, has_failed) = (mark, false),

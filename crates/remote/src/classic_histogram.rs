@@ -15,7 +15,8 @@ pub(crate) struct ClassicSeries {
     series: Vec<Arc<PreparedSeries>>,
 }
 
-/// A sample of a classic histogram series, with its series.
+/// One sample of a classic histogram, together with the `_bucket`, `_count` or `_sum` series that
+/// it belongs to.
 pub(crate) type ClassicSample = (Arc<PreparedSeries>, Sample);
 
 impl ClassicSeries {
@@ -121,7 +122,7 @@ mod tests {
         }
     }
 
-    fn format_samples(parts: &[ClassicSample]) -> String {
+    fn format_classic_histogram_samples(parts: &[ClassicSample]) -> String {
         let format_sample = |(series, sample): &ClassicSample| {
             let labels = series.labels();
             let value = if model::is_stale(sample.value) { "end".into() } else { sample.value.to_string() };
@@ -144,7 +145,7 @@ mod tests {
                 (timestamp, histogram),
                 Version::V1,
             )
-            .map(|parts| format_samples(&parts))
+            .map(|parts| format_classic_histogram_samples(&parts))
         };
 
         assert_eq!(

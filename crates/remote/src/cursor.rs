@@ -22,7 +22,7 @@ pub(crate) struct QueueMark {
 const CURSOR_FILE_SUFFIX: &str = ".cursor";
 
 /// Returns the path of the cursor file of the endpoint `name`.
-pub(crate) fn file_path(dir: &Path, name: &str) -> PathBuf {
+pub(crate) fn remote_write_cursor_file_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{:016x}{CURSOR_FILE_SUFFIX}", xxh3_64(name.as_bytes())))
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn remove_cursor_files_except<'a>(
     dir: &Path,
     names: impl Iterator<Item = &'a str>,
 ) -> io::Result<()> {
-    let kept: BTreeSet<PathBuf> = names.map(|name| file_path(dir, name)).collect();
+    let kept: BTreeSet<PathBuf> = names.map(|name| remote_write_cursor_file_path(dir, name)).collect();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.to_string_lossy().ends_with(CURSOR_FILE_SUFFIX) && !kept.contains(&path) {
@@ -111,7 +111,8 @@ impl Progress {
         self.advanced.notify_one();
     }
 
-    /// Returns the position from which sending must resume after a restart.
+    /// Returns the position in the remote write queue from which sending must resume after a
+    /// restart.
     pub(crate) fn queue_resume_position(&self) -> QueueMark {
         let state = self.state.lock();
         state.pending_requests.first().map_or(state.read_mark, |(mark, _)| *mark)
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn cursor_does_not_advance_past_the_oldest_pending_request() {
+    fn remote_write_cursor_does_not_advance_past_the_oldest_pending_request() {
         let progress = Progress::default();
         let first = progress.register_pending_request(queue_position_at_offset(1));
         let second = progress.register_pending_request(queue_position_at_offset(1));
@@ -143,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_round_trips_and_an_invalid_one_resets_to_the_start() {
+    fn remote_write_cursor_file_round_trips_and_an_invalid_one_resets_to_the_queue_start() {
         let dir = tempfile::tempdir().unwrap();
-        let file = file_path(dir.path(), "a");
+        let file = remote_write_cursor_file_path(dir.path(), "a");
         assert_eq!(load_cursor_file(&file).unwrap(), None);
         store_cursor_file(&file, queue_position_at_offset(7)).unwrap();
         assert_eq!(load_cursor_file(&file).unwrap(), Some(queue_position_at_offset(7)));

@@ -31,13 +31,14 @@ struct AppendJob {
 /// The send progress of every endpoint. Data that all endpoints have received can be deleted.
 pub(crate) type EndpointProgressList = Arc<Mutex<Vec<Weak<Progress>>>>;
 
-/// A handle for appending batches to the queue.
+/// A handle for appending write batches to the on-disk remote write queue.
 #[derive(Clone)]
 pub(crate) struct Intake(mpsc::Sender<AppendJob>);
 
 impl Intake {
-    /// Starts the task that writes to `journal`, which runs until the last clone of the handle is
-    /// dropped. The returned receiver tracks the end of the queue.
+    /// Starts the task that appends batches to `journal`, the on-disk remote write queue. It runs
+    /// until the last clone of the handle is dropped. The returned receiver tracks the end of the
+    /// queue.
     pub(crate) fn start(
         journal: Journal,
         endpoint_progress: EndpointProgressList,
@@ -49,7 +50,7 @@ impl Intake {
         (Self(jobs), end_receiver)
     }
 
-    /// Appends `batch` to the queue. On success, the batch is on disk.
+    /// Appends `batch` to the remote write queue. On success, the batch is on disk.
     pub(crate) async fn enqueue(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
         let (done, response) = oneshot::channel();
         let closed = || Failure::unavailable("the remote write queue is closed", RETRY_AFTER);
@@ -69,7 +70,7 @@ async fn run_queue_append_loop(
     let mut jobs = Vec::new();
     loop {
         let check_timer = async {
-            match journal.may_have_overdue_targets() {
+            match journal.may_have_targets_unscraped_since_restart() {
                 true => tokio::time::sleep(MISSING_TARGET_CHECK_INTERVAL).await,
                 false => std::future::pending().await,
             }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use model::TenantId;
 use model::seam::{Clock, ScrapeMark, WriteBatch, WriteReport};
 
-use crate::append::encode_batch;
+use crate::append::encode_batch_for_remote_write_queue;
 use crate::last_scrape;
 use crate::record::{Item, Writer};
 use crate::segment::{self, HEADER_BYTES, Position, RECORD_HEADER_BYTES};
@@ -23,9 +23,11 @@ const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 /// The maximum time in milliseconds for which a segment is written to, because expired data is
 /// deleted in whole segments.
 const MAX_SEGMENT_AGE_MS: i64 = 10 * 60 * 1000;
-/// The minimum number of segments in a queue that is at its size or age limit.
+/// Segment files of the remote write queue are kept small enough that a queue at its size or age
+/// limit has at least this many.
 const MIN_SEGMENTS_AT_LIMIT: u64 = 8;
-/// The location of the queue, and how much it retains for endpoints that fall behind.
+/// The directory of the on-disk remote write queue, and how much it retains for endpoints that fall
+/// behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The directory of the queue; created if missing.
@@ -64,28 +66,30 @@ pub(crate) struct Journal {
     /// The segments on disk, oldest first. Records are appended to the last one.
     segments: VecDeque<SegmentInfo>,
     file: File,
-    /// The number of bytes in the last segment that hold series definitions.
+    /// The number of bytes in the remote write queue's newest segment file that hold the labels of
+    /// series rather than samples.
     definition_bytes: u64,
     end: QueueEnd,
     /// The time at which the journal was opened, as a Unix timestamp in milliseconds.
     opened_at: i64,
-    /// Whether a write failed. The content of the last segment is then unknown, so a new segment
-    /// must be started.
+    /// Whether a write to the remote write queue's newest segment file failed. The file's content
+    /// is then unknown, so a new segment must be started.
     needs_new_segment: bool,
 }
 
 impl Journal {
-    /// Opens the queue and starts a new segment, numbered after all existing segments and
-    /// `cursors`.
+    /// Opens the on-disk remote write queue and starts a new segment file. Its number is higher
+    /// than that of any existing segment and of any segment in `cursors`, the endpoints' read
+    /// positions.
     pub(crate) fn open(limits: Limits, clock: Arc<dyn Clock>, cursors: &[Position]) -> io::Result<Self> {
         std::fs::create_dir_all(&limits.dir)?;
         let mut segments = VecDeque::new();
         let mut samples = 0;
         for number in segment::list_segment_numbers(&limits.dir)? {
-            let path = segment::file_path(&limits.dir, number);
+            let path = segment::queue_segment_file_path(&limits.dir, number);
             let file = File::open(&path)?;
             let bytes = file.metadata()?.len();
-            let created_at = match segment::read_creation_time(&file) {
+            let created_at = match segment::read_segment_creation_time(&file) {
                 Ok(created_at) => created_at,
                 Err(error) => {
                     // A power cut interrupted the creation of this segment, so it holds no data.
@@ -98,7 +102,7 @@ impl Journal {
         }
 
         if let Some(last) = segments.back() {
-            let file = File::open(segment::file_path(&limits.dir, last.number))?;
+            let file = File::open(segment::queue_segment_file_path(&limits.dir, last.number))?;
             let mut offset = HEADER_BYTES;
             loop {
                 let chunk = segment::read_segment_records(&file, last.number, offset, last.bytes)?;
@@ -107,11 +111,11 @@ impl Journal {
             }
         }
 
-        // The second-to-last segment may hold a target's last scrape; see
-        // [`Journal::remove_sent_segments`].
+        // Read the two newest segment files, because a target's last scrape may be in the older of
+        // them; see [`Journal::remove_sent_segments`].
         let recent_segments: Vec<u64> =
             segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
-        let table = SeriesTable::new(last_scrape::read_last_scrapes(&limits.dir, &recent_segments)?);
+        let table = SeriesTable::new(last_scrape::read_last_scrapes_from_remote_write_queue(&limits.dir, &recent_segments)?);
 
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
@@ -167,12 +171,12 @@ impl Journal {
         let mut end = self.end;
         let mut records = Vec::new();
         let mut reports = Vec::with_capacity(batches.len());
-        let missing = self.empty_scrapes_for_overdue_targets(now);
+        let missing = self.staleness_batches_for_unscraped_targets(now);
         for batch in batches.iter().chain(&missing) {
             let mut writer = Writer::with_reserved_header_bytes(RECORD_HEADER_BYTES);
             writer.write_item(&Item::Received(now));
             let empty_len = writer.out.len();
-            let outcome = encode_batch(batch, &mut self.table, end.position.segment, &mut writer);
+            let outcome = encode_batch_for_remote_write_queue(batch, &mut self.table, end.position.segment, &mut writer);
             if writer.out.len() > empty_len {
                 segment::write_record_header(&mut writer.out, end.samples, outcome.samples);
                 records.extend_from_slice(&writer.out);
@@ -198,7 +202,7 @@ impl Journal {
 
     /// Returns an empty scrape batch for each target that has not been scraped since the journal
     /// was opened, to mark its series stale.
-    fn empty_scrapes_for_overdue_targets(&self, now: i64) -> Vec<WriteBatch> {
+    fn staleness_batches_for_unscraped_targets(&self, now: i64) -> Vec<WriteBatch> {
         let missing = if self.limits.is_sole_scraper {
             self.table.targets_overdue_since_restart(self.opened_at, now)
         } else {
@@ -214,7 +218,7 @@ impl Journal {
 
     /// Whether some targets may not have been scraped since the restart. If so, [`Journal::append`]
     /// may have staleness markers to write even without any batch.
-    pub(crate) fn may_have_overdue_targets(&self) -> bool {
+    pub(crate) fn may_have_targets_unscraped_since_restart(&self) -> bool {
         self.limits.is_sole_scraper && self.table.has_targets_unscraped_since_restart()
     }
 
@@ -255,7 +259,7 @@ impl Journal {
         while self.segments.len() > 1
             && self.segments[0].number < until.segment
             && (self.segments.len() > 2
-                || !self.table.segment_may_hold_a_last_scrape(self.segments[0].number))
+                || !self.table.queue_segment_may_hold_latest_scrape_of_a_target(self.segments[0].number))
         {
             self.remove_oldest_segment()?;
         }
@@ -264,7 +268,7 @@ impl Journal {
 
     fn remove_oldest_segment(&mut self) -> io::Result<()> {
         let Some(oldest) = self.segments.pop_front() else { return Ok(()) };
-        std::fs::remove_file(segment::file_path(&self.limits.dir, oldest.number))
+        std::fs::remove_file(segment::queue_segment_file_path(&self.limits.dir, oldest.number))
     }
 }
 
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn sample_count_survives_a_restart_and_segment_numbers_are_not_reused() {
+    fn remote_write_queue_keeps_its_sample_count_and_reuses_no_segment_number_after_a_restart() {
         let fixture = Fixture::new(1 << 30, 1 << 40);
         let mut journal = fixture.open_journal(&[]);
         let reports = journal.append(&[batch_with_samples("a", 3), batch_with_samples("b", 2)]).unwrap();
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_segments_are_dropped_at_the_size_and_age_limits() {
+    fn remote_write_queue_drops_its_oldest_segments_at_the_size_and_age_limits() {
         let fixture = Fixture::new(40_000, 80_000);
         let mut journal = fixture.open_journal(&[]);
         for _ in 0..100 {

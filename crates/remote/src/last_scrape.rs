@@ -26,10 +26,10 @@ pub(crate) struct LastScrape {
 
 /// Reads the last scrape of each target from `segments`, which must be in ascending order. Records
 /// that cannot be decoded are skipped.
-pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
+pub(crate) fn read_last_scrapes_from_remote_write_queue(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
     let mut targets: HashMap<u64, LastScrape> = HashMap::new();
     for number in segments {
-        let file = File::open(segment::file_path(dir, *number))?;
+        let file = File::open(segment::queue_segment_file_path(dir, *number))?;
         let end = file.metadata()?.len();
         let mut offset = HEADER_BYTES;
         let mut series = HashMap::new();
@@ -40,7 +40,7 @@ pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<Hash
             }
             offset = chunk.next_offset;
             for record in &chunk.records {
-                update_last_scrapes_from_record(
+                update_last_scrapes_from_queue_record(
                     ItemReader::new(&chunk.bytes[record.payload.clone()]),
                     &mut series,
                     &mut targets,
@@ -53,7 +53,7 @@ pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<Hash
 
 /// Updates the last scrapes in `targets` from one queue record. `series` holds the series that the
 /// record's segment has defined so far.
-fn update_last_scrapes_from_record(
+fn update_last_scrapes_from_queue_record(
     mut items: ItemReader<'_>,
     series: &mut HashMap<u32, Labels>,
     targets: &mut HashMap<u64, LastScrape>,

@@ -78,9 +78,9 @@ pub struct RemoteWriter {
     running: tokio::sync::Mutex<RunningQueues>,
     endpoint_progress: EndpointProgressList,
     peers: Option<Arc<dyn Peers>>,
-    /// For each endpoint, the queue records that it has not yet confirmed; `None` before the first
-    /// configuration. An entry remains after the endpoint's queue stops, until the entry is
-    /// replaced.
+    /// For each remote write endpoint, the queued records that it has not acknowledged yet; `None`
+    /// until the first configuration is applied. An entry remains after the endpoint's queue stops,
+    /// until the entry is replaced.
     outstanding: ArcSwapOption<BTreeMap<String, Arc<UnconfirmedRecords>>>,
 }
 
@@ -127,9 +127,9 @@ impl RemoteWriter {
         })
     }
 
-    /// Replaces the set of endpoints with `destinations`, whose names must be unique. Unchanged
-    /// endpoints keep running, and a changed one resumes from its cursor. Fails if the queue cannot
-    /// be opened or a cursor cannot be written.
+    /// Replaces the remote write endpoints with `destinations`, whose names must be unique.
+    /// Unchanged endpoints keep running, and a changed one resumes from its saved queue position.
+    /// Fails if the queue cannot be opened or a position cannot be saved.
     pub async fn apply_config(&self, destinations: Vec<Destination>) -> io::Result<()> {
         let mut running = self.running.lock().await;
 
@@ -163,7 +163,7 @@ impl RemoteWriter {
         std::fs::create_dir_all(&self.limits.dir)?;
         let names = || destinations.iter().map(|destination| destination.settings.name.as_str());
         cursor::remove_cursor_files_except(&self.limits.dir, names())?;
-        let load_cursor = |name: &str| cursor::load_cursor_file(&cursor::file_path(&self.limits.dir, name));
+        let load_cursor = |name: &str| cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, name));
 
         let end = match &running.end {
             Some(end) => end.clone(),
@@ -187,12 +187,12 @@ impl RemoteWriter {
             }
             let start_mark = match load_cursor(&name)? {
                 Some(mark) => mark,
-                // A new endpoint starts at the end of the queue. Persist that now, in case the node
-                // stops before anything is sent.
+                // A new remote write endpoint starts at the end of the queue. Persist that position
+                // now, so that it is not lost if the node stops before anything is sent.
                 None => {
                     let end = *end.borrow();
                     let mark = QueueMark { position: end.position, samples: end.samples };
-                    cursor::store_cursor_file(&cursor::file_path(&self.limits.dir, &name), mark)?;
+                    cursor::store_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, &name), mark)?;
                     mark
                 }
             };
@@ -206,7 +206,7 @@ impl RemoteWriter {
         Ok(())
     }
 
-    fn unconfirmed_queue_records_by_endpoint(
+    fn unacknowledged_records_by_endpoint(
         &self,
     ) -> Result<Arc<BTreeMap<String, Arc<UnconfirmedRecords>>>, Failure> {
         let not_open =
@@ -220,7 +220,7 @@ impl RemoteWriter {
         // treats as "unsupported".
         let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
         let status = self
-            .unconfirmed_queue_records_by_endpoint()?
+            .unacknowledged_records_by_endpoint()?
             .get(&request.endpoint)
             .map(|queue| queue.build_queue_status_response(&request));
         Ok(status.unwrap_or_default().encode())
@@ -230,7 +230,7 @@ impl RemoteWriter {
     /// Returns each endpoint that has not confirmed all of them by then, with its number of
     /// unconfirmed samples.
     pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
-        let queues = self.unconfirmed_queue_records_by_endpoint()?;
+        let queues = self.unacknowledged_records_by_endpoint()?;
         let deadline = tokio::time::Instant::now() + timeout;
         let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
         loop {

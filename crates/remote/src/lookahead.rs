@@ -75,7 +75,8 @@ fn summarise_queue_record(
     let mut keys = Vec::new();
     let mut received = None;
     let mut max_timestamp = i64::MIN;
-    // A decoding error just ends this loop; the corruption is reported when the record is sent.
+    // A decoding error only ends the summary of this queue record; the corruption is reported
+    // later, when the record is sent.
     while let Ok(Some(item)) = items.decode_next_record_item() {
         let (series, timestamp) = match item {
             Item::Float { series, sample, .. } => (series, sample.timestamp),

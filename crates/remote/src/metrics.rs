@@ -237,11 +237,11 @@ impl EndpointMetrics {
 
     /// Counts one occasion on which samples were sent without waiting for older samples on another
     /// node.
-    pub(crate) fn record_unordered_send(&self, reason: &'static str) {
+    pub(crate) fn count_possibly_out_of_order_send(&self, reason: &'static str) {
         self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
     }
 
-    fn increment_counters_by_kind(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
+    fn increment_counters_per_data_type(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.labels).inc_by(count);
         }
@@ -253,7 +253,7 @@ impl EndpointMetrics {
     }
 
     pub(crate) fn record_retried_items(&self, counts: CountsByKind) {
-        self.increment_counters_by_kind(&self.families.retried, counts);
+        self.increment_counters_per_data_type(&self.families.retried, counts);
     }
 
     /// Updates the metrics for a finished request, given the item counts that it held, the counts
@@ -266,8 +266,8 @@ impl EndpointMetrics {
         max_timestamp: i64,
     ) {
         // As in Prometheus, failed samples also count as sent.
-        self.increment_counters_by_kind(&self.families.sent, counts);
-        self.increment_counters_by_kind(&self.families.failed, failed);
+        self.increment_counters_per_data_type(&self.families.sent, counts);
+        self.increment_counters_per_data_type(&self.families.failed, failed);
         let [.., metadata] = counts;
         let family = if metadata > 0 { &self.families.metadata_bytes } else { &self.families.bytes };
         family.get_or_create(&self.labels).inc_by(bytes as u64);
@@ -282,7 +282,7 @@ impl EndpointMetrics {
         self.families.dropped[kind].get_or_create(&self.labels_with_reason(reason)).inc_by(count);
     }
 
-    pub(crate) fn adjust_pending_gauges(&self, counts: CountsByKind, sign: i64) {
+    pub(crate) fn adjust_pending_data_gauges(&self, counts: CountsByKind, sign: i64) {
         for (family, count) in self.families.pending.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.labels).inc_by(sign * count as i64);
         }
@@ -297,8 +297,8 @@ impl EndpointMetrics {
         self.families.unacknowledged.get_or_create(&self.labels).set(samples as i64);
     }
 
-    /// Sets the shard gauges: current, minimum and maximum shards, shard capacity, and samples per
-    /// request.
+    /// Sets the gauges of the endpoint's remote write shards: the current, minimum and maximum
+    /// number of shards, a shard's capacity, and the samples per request.
     pub(crate) fn set_shard_gauges(&self, values: [usize; 5]) {
         for (family, value) in self.families.shards.iter().zip(values) {
             family.get_or_create(&self.labels).set(value as i64);

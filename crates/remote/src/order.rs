@@ -79,7 +79,8 @@ pub(crate) struct SendOrder {
     /// Set while other nodes block all records: the time of the next endpoint probe, and whether
     /// the wait has been logged.
     stalled: Option<(Instant, bool)>,
-    /// The time of the last ordering conflict, and the number of consecutive conflicts before it.
+    /// The time of the last ordering conflict (remote write queues of several nodes waiting for
+    /// each other in a cycle), and the number of consecutive conflicts before it.
     conflicts: Option<(Instant, u32)>,
 }
 
@@ -100,7 +101,8 @@ impl SendOrder {
         self.peers.other_members().is_some_and(|others| others.is_empty())
     }
 
-    /// Returns how many of `records`, this node's next unsent records, may be sent now.
+    /// Returns how many of `records`, this node's next unsent remote write queue records, may be
+    /// sent now without overtaking older samples queued on other nodes.
     pub(crate) async fn count_sendable_records(&mut self, records: &[Arc<RecordSummary>]) -> usize {
         let has_backlog = self.sender.outstanding.has_backlog();
         let Some(members) = self.peers.other_members() else {
@@ -117,7 +119,7 @@ impl SendOrder {
         }
 
         let is_unblocked = |record: &&Arc<RecordSummary>| {
-            !self.peer_states.values().any(|peer| peer.must_record_wait_for_peer(record))
+            !self.peer_states.values().any(|peer| peer.blocks_sending_of_remote_write_record(record))
         };
         let mut count = records.iter().take_while(is_unblocked).count();
         for peer in self.peer_states.values_mut() {
@@ -143,7 +145,7 @@ impl SendOrder {
             let peer = self.peer_states.entry(node).or_default();
             peer.name = name;
             if let Some(request) =
-                peer.prepare_status_request(&self.peers, node, &self.sender.destination.settings.name)
+                peer.request_remote_write_queue_status(&self.peers, node, &self.sender.destination.settings.name)
             {
                 requests.spawn(request);
             }
@@ -157,16 +159,16 @@ impl SendOrder {
         }
     }
 
-    /// Whether this node must break a wait cycle by sending `first`, its oldest unsent record. That
-    /// is the case if this node and all nodes that it waits for, directly or indirectly, wait for
-    /// each other, and `first` is older than the records that wait for it. Only samples that
-    /// arrived out of order can cause such a cycle.
+    /// Whether this node must break a deadlock between the nodes' remote write queues by sending
+    /// `first`, its oldest unsent record. That is the case if this node and all nodes that it waits
+    /// for, directly or indirectly, wait for each other, and `first` is older than the records that
+    /// wait for it. Only samples that arrived out of order can cause such a cycle.
     fn must_break_wait_cycle(&self, first: &RecordSummary) -> bool {
         let blockers_of = |record: &RecordSummary, except: NodeId| -> Vec<NodeId> {
             let others = self
                 .peer_states
                 .iter()
-                .filter(|(node, peer)| **node != except && peer.must_record_wait_for_peer(record));
+                .filter(|(node, peer)| **node != except && peer.blocks_sending_of_remote_write_record(record));
             others.map(|(node, _)| *node).collect()
         };
 
@@ -207,7 +209,7 @@ impl SendOrder {
         let previous = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
         let consecutive = previous.map_or(0, |(_, count)| count.saturating_add(1));
         self.conflicts = Some((Instant::now(), consecutive));
-        self.sender.metrics.record_unordered_send(CONFLICT);
+        self.sender.metrics.count_possibly_out_of_order_send(CONFLICT);
         if consecutive == 0 {
             let settings = &self.sender.destination.settings;
             tracing::warn!(remote = %settings.name, url = %settings.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
@@ -230,7 +232,7 @@ impl SendOrder {
 
         let settings = &self.sender.destination.settings;
         for peer in self.peer_states.values_mut() {
-            if !is_up || !peer.must_record_wait_for_peer(first) {
+            if !is_up || !peer.blocks_sending_of_remote_write_record(first) {
                 peer.stuck_since = None;
                 continue;
             }
@@ -247,7 +249,7 @@ impl SendOrder {
             };
             if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 peer.is_skipped = true;
-                self.sender.metrics.record_unordered_send(NODE_UNAVAILABLE);
+                self.sender.metrics.count_possibly_out_of_order_send(NODE_UNAVAILABLE);
                 tracing::warn!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, waited = ?timeout, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }

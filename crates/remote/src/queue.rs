@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use formats::remote_write::encode::{
     PreparedSeries, RequestBuilder, Version, decode_histogram, find_metric_family_metadata,
 };
-use model::relabel::relabel;
+use model::relabel::apply_relabel_rules;
 use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -45,8 +45,8 @@ struct EndpointSeries {
     outgoing: Option<PreparedSeries>,
     /// The hash of the relabelled series, which selects its shard of the send queue.
     hash: u64,
-    /// The cached metadata of the series' family, with the metadata version at which it was looked
-    /// up.
+    /// The cached metadata of the series' metric family, with the value of the queue's metadata
+    /// change counter at which it was looked up.
     metadata: (u64, Option<Arc<MetricMetadata>>),
     /// The classic series that are sent instead of the series' native histograms.
     classic: Option<ClassicSeries>,
@@ -73,13 +73,14 @@ pub(crate) struct Queue {
     /// The position in the on-disk queue up to which records have been put into remote write
     /// requests.
     read_mark: QueueMark,
-    /// The position at which sending resumes. Earlier records are read only for their series
-    /// definitions and metadata.
+    /// The position in the on-disk remote write queue at which sending resumes. Earlier records are
+    /// read only for the series labels and metadata that they define.
     start_mark: QueueMark,
     /// The queue reader; `None` before the first read and while a blocking read uses it.
     lookahead: Option<Lookahead>,
-    /// The position up to which the on-disk queue has been read. If that is the end of the queue,
-    /// the second element is the same position with its sample count.
+    /// The position up to which the on-disk remote write queue has been read. The second element is
+    /// set only if that is the end of the queue, and adds the queue's sample count at that
+    /// position.
     scanned: (Position, Option<QueueMark>),
     pending_records: VecDeque<PendingRecord>,
     pending_bytes: usize,
@@ -287,8 +288,8 @@ impl Queue {
         }
 
         let slot = &mut self.series[number];
-        // Every segment file of the queue repeats the series definition, so the labels are often
-        // unchanged.
+        // Each segment file of the on-disk queue defines its series again, so the labels for this
+        // series number are often unchanged and need no processing.
         if slot.as_ref().is_some_and(|existing| existing.labels.as_bytes() == labels) {
             return;
         }
@@ -302,7 +303,7 @@ impl Queue {
                 }
             }
 
-            let relabeled = relabel(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
+            let relabeled = apply_relabel_rules(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
             let relabeled = relabeled.filter(|labels| !labels.is_empty());
             let hash = relabeled.as_ref().map_or(0, |labels| labels.hash128() as u64);
             let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));
@@ -327,7 +328,7 @@ impl Queue {
         let shard = &mut self.shards[shard_index];
         let pending_request = shard.pending_request.take()?;
         let counts = std::mem::take(&mut shard.counts);
-        self.sender.metrics.adjust_pending_gauges(counts, 1);
+        self.sender.metrics.adjust_pending_data_gauges(counts, 1);
         self.sender.metrics.set_highest_queued_timestamp(shard.max_timestamp);
         Some(OutgoingRequest {
             body: shard.builder.take_encoded_request(),

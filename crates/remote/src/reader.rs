@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use crate::segment::{self, Chunk, HEADER_BYTES, Position};
 
-/// Reads the queue sequentially. It starts at the beginning of a segment, because earlier records
-/// define the series that later ones use.
+/// Reads the remote write queue sequentially. It starts at the beginning of a segment file, because
+/// earlier records hold the labels of the series that later ones refer to.
 #[derive(Debug)]
 pub(crate) struct Reader {
     dir: PathBuf,
@@ -26,7 +26,7 @@ impl Reader {
         loop {
             let file = match self.file.take() {
                 Some(file) => file,
-                None => match File::open(segment::file_path(&self.dir, self.position.segment)) {
+                None => match File::open(segment::queue_segment_file_path(&self.dir, self.position.segment)) {
                     Ok(file) => file,
                     // The segment was deleted because of the size or age limit, or after it had
                     // been sent to all endpoints.

@@ -22,7 +22,7 @@ pub(crate) enum Item<'a> {
     /// A native histogram as encoded by [`formats::remote_write::encode::encode_histogram`], which
     /// includes its timestamp.
     Histogram { series: u32, timestamp: i64, start: i64, encoded: &'a [u8] },
-    /// An exemplar of the series with the number `series`.
+    /// An exemplar. `series` is the number that this queue segment assigned to its series.
     Exemplar { series: u32, exemplar: Exemplar },
     /// The metadata of a metric family.
     Metadata(MetricMetadata),
@@ -118,7 +118,7 @@ impl Writer {
     }
 
     fn write_varint(&mut self, value: u64) {
-        varint::push(&mut self.out, value);
+        varint::push_varint(&mut self.out, value);
     }
 
     fn write_signed_varint(&mut self, value: i64) {
@@ -212,7 +212,7 @@ impl<'a> ItemReader<'a> {
     }
 
     fn read_varint(&mut self) -> Result<u64, CorruptRecord> {
-        let (value, length) = varint::read(self.rest).map_err(|_| CorruptRecord)?;
+        let (value, length) = varint::read_varint(self.rest).map_err(|_| CorruptRecord)?;
         self.rest = &self.rest[length..];
         Ok(value)
     }
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_round_trip_and_truncated_records_do_not_panic() {
+    fn remote_write_queue_records_round_trip_and_truncated_ones_do_not_panic() {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         let sample = |timestamp, value| Sample { timestamp, value };
         let items = [

@@ -35,7 +35,7 @@ pub(crate) struct Position {
 }
 
 /// Returns the path of the segment file with the given number.
-pub(crate) fn file_path(dir: &Path, number: u64) -> PathBuf {
+pub(crate) fn queue_segment_file_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}{SUFFIX}"))
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn list_segment_numbers(dir: &Path) -> io::Result<Vec<u64>> {
 /// Creates segment `number` with the creation time `now` (ms). The segment is on disk when this
 /// returns.
 pub(crate) fn create_segment_file(dir: &Path, number: u64, now: i64) -> io::Result<File> {
-    let file = File::create(file_path(dir, number))?;
+    let file = File::create(queue_segment_file_path(dir, number))?;
     file.write_all_at(&MAGIC, 0)?;
     file.write_all_at(&now.to_le_bytes(), MAGIC.len() as u64)?;
     file.sync_all()?;
@@ -64,7 +64,7 @@ pub(crate) fn create_segment_file(dir: &Path, number: u64, now: i64) -> io::Resu
 
 /// Reads a segment's creation time in milliseconds. Fails if the file is not a segment of this
 /// format version.
-pub(crate) fn read_creation_time(file: &File) -> io::Result<i64> {
+pub(crate) fn read_segment_creation_time(file: &File) -> io::Result<i64> {
     let mut header = [0; HEADER_BYTES as usize];
     file.read_exact_at(&mut header, 0)?;
     let (magic, time) = header.split_at(MAGIC.len());
@@ -184,8 +184,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         create_segment_file(dir.path(), 3, 77).unwrap();
         assert_eq!(list_segment_numbers(dir.path()).unwrap(), [3]);
-        let file = File::options().read(true).write(true).open(file_path(dir.path(), 3)).unwrap();
-        assert_eq!(read_creation_time(&file).unwrap(), 77);
+        let file = File::options().read(true).write(true).open(queue_segment_file_path(dir.path(), 3)).unwrap();
+        assert_eq!(read_segment_creation_time(&file).unwrap(), 77);
 
         let long = vec![9; 2 * CHUNK_BYTES as usize];
         let first = write_segment_record(&file, HEADER_BYTES, b"one", 0);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use formats::remote_write::encode::{RequestBuilder, Version};
-use formats::remote_write::{decode_v1, decode_v2};
+use formats::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
 use formats::{RequestLimits, snappy};
 use model::seam::Clock;
 use model::time::parse_rfc3339;
@@ -84,7 +84,7 @@ impl Sender {
     pub(crate) async fn run_send_loop(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
         while let Some(request) = requests.recv().await {
             let is_done = self.send_with_retries(&request).await;
-            self.metrics.adjust_pending_gauges(request.counts, -1);
+            self.metrics.adjust_pending_data_gauges(request.counts, -1);
             match (is_done, request.pending_request) {
                 (true, Some(pending_request)) => {
                     self.outstanding.progress.remove_pending_request(pending_request)
@@ -99,7 +99,7 @@ impl Sender {
     pub(crate) async fn probe_endpoint(&self) -> bool {
         let version = self.destination.settings.version;
         let body =
-            snappy::compress(&RequestBuilder::new(version).take_encoded_request()).unwrap_or_default().into();
+            snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request()).unwrap_or_default().into();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
@@ -113,7 +113,7 @@ impl Sender {
     /// if the sender was stopped first.
     async fn send_with_retries(&self, request: &OutgoingRequest) -> bool {
         let settings = &self.destination.settings;
-        let body = match snappy::compress(&request.body) {
+        let body = match snappy::compress_snappy_block(&request.body) {
             Ok(body) => Bytes::from(body),
             Err(error) => {
                 tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
@@ -256,8 +256,8 @@ impl Sender {
 fn format_request(body: &[u8], version: Version) -> String {
     let tenant = TenantId::anonymous();
     let batch = match version {
-        Version::V1 => decode_v1(body.to_vec(), tenant),
-        Version::V2 => decode_v2(body, tenant, &RequestLimits::default(), false).map(|decoded| decoded.batch),
+        Version::V1 => decode_remote_write_v1(body.to_vec(), tenant),
+        Version::V2 => decode_remote_write_v2(body, tenant, &RequestLimits::default(), false).map(|decoded| decoded.batch),
     };
     let batch = match batch {
         Ok(batch) => batch,
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_request_is_formatted_for_the_log() {
+    fn failed_remote_write_request_is_logged_with_labels_and_samples() {
         let labels = model::Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         for version in [Version::V1, Version::V2] {
             let mut builder = RequestBuilder::new(version);

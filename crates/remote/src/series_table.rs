@@ -41,9 +41,10 @@ impl Hasher for IdentityHasher {
 struct SeriesDefinition {
     key: u128,
     labels: Labels,
-    /// The last segment that contains the definition of this series.
+    /// The last segment of the remote write queue that contains the definition (number and labels)
+    /// of this series.
     defined_in_segment: u64,
-    /// The last value of `SeriesTable::generation` at which the series was marked as part of a
+    /// The last mark-and-sweep pass (`SeriesTable::generation`) that found this series in a
     /// target's scrape.
     seen_in_generation: u64,
 }
@@ -52,8 +53,8 @@ struct SeriesDefinition {
 #[derive(Debug)]
 struct Target {
     series: Vec<u32>,
-    /// A weak reference to the series list of the scrape's batch, if that list contains exactly
-    /// `series`.
+    /// A weak reference to the series list of the scrape's write batch, if it contains exactly
+    /// `series`. A later scrape with the same list reuses these series numbers without lookups.
     series_list: Option<WeakSeriesRef>,
     timestamp: i64,
     /// The number of the queue segment that holds this scrape.
@@ -95,9 +96,9 @@ impl SeriesTable {
         self.numbers.len()
     }
 
-    /// Returns the series numbers for `batch` if it has the same series list as the last scrape of
-    /// `target`. Otherwise returns an empty list.
-    pub(crate) fn cached_series_numbers(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
+    /// Returns the numbers by which the remote write queue refers to the series of `batch`, if it
+    /// has the same series list as the last scrape of `target`. Otherwise returns an empty list.
+    pub(crate) fn series_numbers_if_same_as_last_scrape(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
         let last = self.targets.get(&target);
         let last =
             last.filter(|last| last.series_list.as_ref().is_some_and(|list| batch.has_same_series(list)));
@@ -111,7 +112,8 @@ impl SeriesTable {
         batch: &WriteBatch,
         series: &BatchSeries,
     ) -> Result<u32, LabelError> {
-        // The same bytes mean different labels in another encoding, so the label decoder is part of
+        // Series are looked up by a hash of their encoded labels. The same bytes mean different
+        // labels in another encoding, so the address of the label decoding function is mixed into
         // the hash seed.
         let seed = self.seed ^ batch.decode_labels as usize as u64;
         let key = xxh3_128_with_seed(batch.raw_label_bytes(series), seed);
@@ -201,15 +203,15 @@ impl SeriesTable {
             .collect()
     }
 
-    /// Records that `segment` holds the last scrape of `target`.
-    pub(crate) fn set_last_scrape_segment(&mut self, target: u64, segment: u64) {
+    /// Records that `segment` of the remote write queue holds the last scrape of `target`.
+    pub(crate) fn set_queue_segment_of_last_scrape(&mut self, target: u64, segment: u64) {
         if let Some(target) = self.targets.get_mut(&target) {
             target.segment = segment;
         }
     }
 
-    /// Whether `segment` may hold the last scrape of some target.
-    pub(crate) fn segment_may_hold_a_last_scrape(&self, segment: u64) -> bool {
+    /// Whether `segment` of the remote write queue may hold the last scrape of some target.
+    pub(crate) fn queue_segment_may_hold_latest_scrape_of_a_target(&self, segment: u64) -> bool {
         !self.recovered_targets.is_empty() || self.targets.values().any(|target| target.segment == segment)
     }
 
@@ -229,8 +231,8 @@ impl SeriesTable {
         !self.recovered_targets.is_empty()
     }
 
-    /// Removes the targets that have expired at `now` (ms), and the series that are neither defined
-    /// in `segment` or later nor part of a target's last scrape.
+    /// Removes the targets that have expired at `now` (ms), and the series that no target's last
+    /// scrape has and that the remote write queue does not define in `segment` or later.
     pub(crate) fn remove_unused_series_and_targets(&mut self, segment: u64, now: i64) {
         self.targets.retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
         self.recovered_targets.retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
@@ -259,7 +261,7 @@ mod tests {
 
     use super::*;
 
-    fn batch_with_series(names: &[&str]) -> WriteBatch {
+    fn write_batch_with_metric_names(names: &[&str]) -> WriteBatch {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         for name in names {
             batch.push(&Labels::from_pairs([("__name__", name)]).unwrap(), [], []);
@@ -267,16 +269,16 @@ mod tests {
         batch
     }
 
-    fn assign_series_numbers(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
-        let batch = batch_with_series(names);
+    fn assign_series_numbers_to_metric_names(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
+        let batch = write_batch_with_metric_names(names);
         batch.series.iter().map(|series| table.get_or_assign_series_number(&batch, series).unwrap()).collect()
     }
 
     #[test]
-    fn vanished_series_are_reported_once() {
+    fn series_that_vanish_from_a_scrape_are_reported_once() {
         let mut table = SeriesTable::new(HashMap::new());
         let mark = |target, timestamp| ScrapeMark { target, timestamp };
-        let numbers = assign_series_numbers(&mut table, &["a", "b", "c"]);
+        let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "c"]);
         assert_eq!(table.record_scrape(mark(1, 0), numbers.clone(), None), Vec::<u32>::new());
         assert_eq!(
             table.record_scrape(mark(2, 0), numbers.clone(), None),
@@ -294,9 +296,9 @@ mod tests {
     }
 
     #[test]
-    fn series_numbers_are_defined_once_per_segment_and_reused_after_removal() {
+    fn remote_write_queue_defines_series_once_per_segment_and_reuses_freed_numbers() {
         let mut table = SeriesTable::new(HashMap::new());
-        let numbers = assign_series_numbers(&mut table, &["a", "b", "a"]);
+        let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "a"]);
         assert_eq!(numbers[0], numbers[2]);
         assert!(
             table.mark_series_defined_in_segment(numbers[0], 1).is_some()
@@ -311,6 +313,6 @@ mod tests {
         assert_eq!(table.len(), 2, "one series is in a newer segment, the other in a target's last scrape");
         table.remove_unused_series_and_targets(3, TARGET_EXPIRY_MS + 1);
         assert_eq!(table.len(), 0);
-        assert!(assign_series_numbers(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
+        assert!(assign_series_numbers_to_metric_names(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
     }
 }

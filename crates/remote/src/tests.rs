@@ -4,7 +4,7 @@ mod order;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use formats::remote_write::{decode_v1, decode_v2};
+use formats::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
 use formats::{RequestLimits, snappy};
 use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::fake::ManualClock;
@@ -37,11 +37,11 @@ impl Transport for MockEndpoint {
 
         let mut written = [0; 3];
         if status == 204 {
-            let body = snappy::decompress(&request.body, 0).unwrap();
+            let body = snappy::decompress_snappy_block(&request.body, 0).unwrap();
             let tenant = TenantId::anonymous();
             let batch = match request.version {
-                Version::V1 => decode_v1(body, tenant).unwrap(),
-                Version::V2 => decode_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch,
+                Version::V1 => decode_remote_write_v1(body, tenant).unwrap(),
+                Version::V2 => decode_remote_write_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch,
             };
             written[0] = batch.samples.len() as u64;
             let mut accepted = self.accepted.lock();
@@ -79,7 +79,8 @@ impl MockEndpoint {
         panic!("only {:?} after 1000 s", self.accepted.lock());
     }
 
-    /// Returns the accepted timestamps of the series `name`, relative to `NOW`.
+    /// Returns the timestamps of the samples that the mock endpoint accepted for the metric `name`,
+    /// relative to `NOW`.
     fn accepted_timestamps(&self, name: &str) -> Vec<i64> {
         let accepted = self.accepted.lock();
         let found = accepted.iter().find(|(labels, _)| labels.contains(&format!("{name:?}")));
@@ -174,7 +175,7 @@ impl TestNode {
 const LARGE_QUEUE_BYTES: u64 = 1 << 30;
 
 #[tokio::test(start_paused = true)]
-async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
+async fn each_remote_write_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let one = Arc::new(MockEndpoint::default());
     let two = Arc::new(MockEndpoint::default());
@@ -213,7 +214,7 @@ async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recoverable_errors_are_retried_and_rejections_are_not() {
+async fn remote_write_retries_recoverable_errors_but_not_rejections() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
     endpoint.next_statuses.lock().extend([503, 0, 500, 204, 400, 429]);
@@ -236,7 +237,7 @@ async fn recoverable_errors_are_retried_and_rejections_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_resumes_with_the_unacknowledged_samples() {
+async fn remote_write_resumes_with_the_unacknowledged_samples_after_a_restart() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
     node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
@@ -265,7 +266,7 @@ async fn a_restart_resumes_with_the_unacknowledged_samples() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
+async fn a_full_remote_write_queue_drops_the_oldest_samples_and_counts_them() {
     let node = TestNode::new(30_000);
     let endpoint = Arc::new(MockEndpoint::default());
     *endpoint.forced_status.lock() = Some(503);
@@ -301,7 +302,7 @@ async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn vanished_series_get_staleness_markers() {
+async fn remote_write_sends_staleness_markers_for_vanished_series() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
     node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
@@ -332,7 +333,7 @@ async fn vanished_series_get_staleness_markers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_that_vanish_during_a_restart_get_staleness_markers() {
+async fn remote_write_sends_staleness_markers_for_series_that_vanish_during_a_restart() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
     node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
@@ -379,7 +380,7 @@ async fn series_that_vanish_during_a_restart_get_staleness_markers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
+async fn retry_after_header_only_lengthens_the_remote_write_backoff() {
     // Requests are attempted at 0, 8 and 24 s if the backoff decides, and at 0 and 30 s if the
     // `Retry-After` header does.
     for (header, attempts) in [("1", 3), ("0", 3), ("30", 2)] {
@@ -403,7 +404,7 @@ async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_and_shutdown_do_not_wait_for_the_batch_deadline() {
+async fn remote_write_flush_and_shutdown_do_not_wait_for_the_batch_send_deadline() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint { forced_status: Some(503).into(), ..MockEndpoint::default() });
     node.configure_endpoints(&[(

@@ -125,8 +125,8 @@ fn cluster_id(node: &Replication) -> Option<u64> {
     }
 }
 
-/// Writes a batch, retrying as `ingest` does.
-async fn write_with_retry(node: &Replication, shard: ShardId, series: usize, step: i64) {
+/// Writes a test batch to the shard, retrying on errors as the `ingest` crate does.
+async fn write_test_batch_with_retry(node: &Replication, shard: ShardId, series: usize, step: i64) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         match node.write(shard, build_test_write_batch(0..series, step)).await {
@@ -141,7 +141,7 @@ async fn write_with_retry(node: &Replication, shard: ShardId, series: usize, ste
 }
 
 /// Reads all samples of a shard through `node`, retrying while there is no leader.
-async fn read_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
+async fn read_shard_samples_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     use model::seam::{ReadLevel, ShardReader as _};
     wait_until("a read succeeds", async || node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()).await;
     read_shard_samples(node, shard).await
@@ -149,7 +149,7 @@ async fn read_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)
 
 /// Waits until, for every shard, all replicas have the same applied index and state hash (invariant
 /// I7).
-async fn wait_for_equal_hashes(nodes: &[&Arc<Replication>]) {
+async fn wait_for_equal_replica_state_hashes(nodes: &[&Arc<Replication>]) {
     wait_until("all replicas are equal", async || {
         let mut node_hashes: BTreeSet<Vec<(ShardId, u64, u64)>> = BTreeSet::new();
         for node in nodes {
@@ -184,17 +184,17 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
         let mut steps = 0;
         for node in &nodes {
             for shard in &shards {
-                write_with_retry(node, *shard, 5, steps).await;
+                write_test_batch_with_retry(node, *shard, 5, steps).await;
             }
             steps += 1;
         }
 
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_with_retry(node, *shard).await, expected_samples(5, steps));
+                assert_eq!(read_shard_samples_with_retry(node, *shard).await, expected_samples(5, steps));
             }
         }
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         // A deletion is forwarded to the shard leaders.
         let series_zero = model::Matcher::new("n", model::MatchOp::Equal, "0").unwrap();
@@ -204,9 +204,9 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
         let remaining: Vec<_> =
             expected_samples(5, steps).into_iter().filter(|sample| *sample != (0, 0)).collect();
         for shard in &shards {
-            assert_eq!(read_with_retry(&nodes[0], *shard).await, remaining);
+            assert_eq!(read_shard_samples_with_retry(&nodes[0], *shard).await, remaining);
         }
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         let status = nodes[1].cluster_status().await;
         assert_eq!((status.members.len(), status.shards.len()), (3, shards.len()));
@@ -223,7 +223,7 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_with_retry(&nodes[0], shard, 3, 0).await;
+        write_test_batch_with_retry(&nodes[0], shard, 3, 0).await;
 
         let find_leader = async |nodes: &[Arc<Replication>]| -> Option<NodeId> {
             let status = nodes[0].cluster_status().await;
@@ -236,14 +236,14 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
         let site = &sites[leader_index];
         nodes.remove(leader_index).simulate_kill().await;
         for step in 1..20 {
-            write_with_retry(&nodes[step as usize % 2], shard, 3, step).await;
+            write_test_batch_with_retry(&nodes[step as usize % 2], shard, 3, step).await;
         }
 
         // The old leader restarts at a new address and announces it.
         nodes.insert(leader_index, site.restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_with_retry(&nodes[leader_index], shard).await, expected_samples(3, 20));
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        assert_eq!(read_shard_samples_with_retry(&nodes[leader_index], shard).await, expected_samples(3, 20));
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("the new address is known", async || {
             let status = nodes[(leader_index + 1) % 3].cluster_status().await;
             status.members.iter().all(|m| m.is_reachable) && status.shards.iter().all(|s| s.missing == 0)
@@ -261,7 +261,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_with_retry(&nodes[0], shard, 3, 0).await;
+        write_test_batch_with_retry(&nodes[0], shard, 3, 0).await;
 
         let all_hibernate = async |nodes: &[Arc<Replication>]| {
             nodes
@@ -280,14 +280,14 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         // A read contacts the shard's leader. It may wake the group, but must return the correct
         // samples.
         for node in &nodes {
-            assert_eq!(read_with_retry(node, shard).await, expected_samples(3, 1));
+            assert_eq!(read_shard_samples_with_retry(node, shard).await, expected_samples(3, 1));
         }
         for step in 1..4 {
-            write_with_retry(&nodes[step as usize % 3], shard, 3, step).await;
+            write_test_batch_with_retry(&nodes[step as usize % 3], shard, 3, step).await;
             wait_until("all groups hibernate again", async || all_hibernate(&nodes).await).await;
         }
         assert_eq!(terms(&nodes[1]), terms_before, "hibernation caused an election");
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         // A node dies while all groups hibernate: the other nodes detect it and take over its
         // leaderships.
@@ -297,7 +297,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         nodes.remove(dead_index).simulate_kill().await;
         let shards = nodes[0].shard_map().load().all_shards();
         for shard in &shards {
-            write_with_retry(&nodes[0], *shard, 3, 4).await;
+            write_test_batch_with_retry(&nodes[0], *shard, 3, 4).await;
         }
         assert!(!all_hibernate(&nodes).await, "groups hibernate although a member is down");
 
@@ -311,7 +311,7 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         nodes.insert(dead_index, sites[dead_index].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("all groups hibernate once more", async || all_hibernate(&nodes).await).await;
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -324,13 +324,13 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_with_retry(&nodes[0], shard, 50, 0).await;
+        write_test_batch_with_retry(&nodes[0], shard, 50, 0).await;
 
         let stopped = nodes.pop().unwrap();
         stopped.simulate_kill().await;
         drop(stopped);
         for step in 1..60 {
-            write_with_retry(&nodes[0], shard, 50, step).await;
+            write_test_batch_with_retry(&nodes[0], shard, 50, step).await;
         }
 
         // Purge the flushed entries although the third node lacks them, as when the WAL is too
@@ -355,15 +355,15 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         // afterwards.
         let installed = || nodes[2].parts.context.metrics.installed_snapshots.get();
         wait_until("the node installs a snapshot", async || installed() > 0).await;
-        write_with_retry(&nodes[2], shard, 50, 60).await;
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_with_retry(&nodes[2], shard).await, expected_samples(50, 61));
+        write_test_batch_with_retry(&nodes[2], shard, 50, 60).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        assert_eq!(read_shard_samples_with_retry(&nodes[2], shard).await, expected_samples(50, 61));
 
         // The installed snapshot survives a crash of the node.
         nodes.pop().unwrap().simulate_kill().await;
         nodes.push(sites[2].restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -385,9 +385,9 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 
         // Make a follower's replica diverge in the first round, and the leader's in the second.
         for corrupt_leader in [false, true] {
-            write_with_retry(&nodes[0], shard, 5, steps).await;
+            write_test_batch_with_retry(&nodes[0], shard, 5, steps).await;
             steps += 1;
-            wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+            wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
             let leads =
                 |node: &Arc<Replication>| handle(node).is_some_and(|h| h.group.leader_term().is_some());
@@ -411,22 +411,23 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             // write. The write is repeated below.
             let _ = other.write(shard, build_test_write_batch(0..5, steps)).await;
 
-            // A diverged leader takes the written samples for duplicates and proposes nothing, so
-            // propose a retention entry to fill the log index at which it applied the wrong values.
+            // If the replica with the wrong values is the leader, it takes the written samples for
+            // duplicates and proposes no log entry. So propose a retention entry to fill the log
+            // index at which it applied the wrong values.
             let leader =
                 nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
             let group = leader.as_ref().unwrap().group.clone();
             let entry = leader.unwrap().shard.build_retention_floor_entry(steps, START_MS);
             group.wake_and_confirm_quorum().await.unwrap();
-            group.propose_in_order(entry.into(), group.leader_term().unwrap()).await.unwrap();
+            group.propose_entry_immediately_or_fail(entry.into(), group.leader_term().unwrap()).await.unwrap();
 
-            // Until the divergence is detected, reads on the victim's node may return wrong values
-            // or fail.
+            // Until the divergence is detected, reads on the node with the diverged replica may
+            // return wrong values or fail.
             let read_and_check_detection = async || {
                 let is_detected = nodes[victim_index].parts.context.metrics.quarantines.get() > quarantines;
                 for level in [ReadLevel::Linearizable, ReadLevel::MaxStaleness(Duration::from_secs(60))] {
                     let Ok(source) = nodes[victim_index].snapshot(shard, level).await else { continue };
-                    let values = tokio::task::spawn_blocking(move || read_all_values(source.as_ref()));
+                    let values = tokio::task::spawn_blocking(move || read_all_sample_values(source.as_ref()));
                     let Ok(values) = values.await.unwrap() else { continue };
                     let wrong = values.iter().filter(|value| value.fract() != 0.0).count();
                     assert!(
@@ -446,14 +447,14 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             .await;
 
             steps += 1;
-            write_with_retry(other, shard, 5, steps - 1).await;
-            write_with_retry(&nodes[victim_index], shard, 5, steps).await;
+            write_test_batch_with_retry(other, shard, 5, steps - 1).await;
+            write_test_batch_with_retry(&nodes[victim_index], shard, 5, steps).await;
             steps += 1;
             wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-            wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+            wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
             for node in &nodes {
-                assert_eq!(read_with_retry(node, shard).await, expected_samples(5, steps));
+                assert_eq!(read_shard_samples_with_retry(node, shard).await, expected_samples(5, steps));
                 let local_reader = handle(node).unwrap().shard.series_reader();
                 assert_eq!(
                     crate::node_test::read_and_verify_snapshot_samples(local_reader.as_ref()),
@@ -471,7 +472,7 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 }
 
 /// Returns all sample values in a snapshot of a shard.
-fn read_all_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
+fn read_all_sample_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
     let mut iter = source.select(&crate::node_test::select_all_request())?;
     let mut data = model::seam::SeriesData::default();
     let mut values = Vec::new();
@@ -490,7 +491,7 @@ fn one_node_grows_to_three_with_its_history() {
         let shards = first_node.shard_map().load().all_shards();
         for step in 0..40 {
             for shard in &shards {
-                write_with_retry(&first_node, *shard, 20, step).await;
+                write_test_batch_with_retry(&first_node, *shard, 20, step).await;
             }
         }
         first_node.flush_all_shards().await.unwrap();
@@ -513,7 +514,7 @@ fn one_node_grows_to_three_with_its_history() {
         let mut step = 40;
         wait_until("all shards have three replicas", async || {
             for shard in &shards {
-                write_with_retry(&nodes[step as usize % 3], *shard, 20, step).await;
+                write_test_batch_with_retry(&nodes[step as usize % 3], *shard, 20, step).await;
             }
             step += 1;
             let status = nodes[1].cluster_status().await;
@@ -522,10 +523,10 @@ fn one_node_grows_to_three_with_its_history() {
         .await;
 
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_with_retry(node, *shard).await, expected_samples(20, step));
+                assert_eq!(read_shard_samples_with_retry(node, *shard).await, expected_samples(20, step));
             }
         }
 
@@ -533,8 +534,8 @@ fn one_node_grows_to_three_with_its_history() {
         // original one.
         nodes.remove(0).simulate_kill().await;
         for shard in &shards {
-            write_with_retry(&nodes[0], *shard, 20, step).await;
-            assert_eq!(read_with_retry(&nodes[1], *shard).await, expected_samples(20, step + 1));
+            write_test_batch_with_retry(&nodes[0], *shard, 20, step).await;
+            assert_eq!(read_shard_samples_with_retry(&nodes[1], *shard).await, expected_samples(20, step + 1));
         }
 
         for node in nodes {
@@ -663,8 +664,8 @@ fn agreed_bootstrap_completes_after_all_nodes_restart() {
 fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
     run_async_test(async {
         let (sites, listeners, agreement) = create_test_nodes_with_bootstrap_agreement().await;
-        // The initiator lost the agreement before all nodes had accepted it, so it never bootstraps
-        // that cluster.
+        // Simulate that the node that proposed the bootstrap lost its record of the proposal before
+        // all nodes had accepted it, so it never bootstraps that cluster.
         for site in &sites[1..] {
             let data_dir = DataDir::open(site.dir.path(), None).unwrap();
             data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
@@ -680,8 +681,8 @@ fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
         let ids: BTreeSet<_> = nodes.iter().map(|node| cluster_id(node)).collect();
         assert!(ids.len() == 1 && !ids.contains(&Some(0xabcd)), "{ids:?}");
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_with_retry(&nodes[2], shard, 2, 0).await;
-        assert_eq!(read_with_retry(&nodes[1], shard).await, expected_samples(2, 1));
+        write_test_batch_with_retry(&nodes[2], shard, 2, 0).await;
+        assert_eq!(read_shard_samples_with_retry(&nodes[1], shard).await, expected_samples(2, 1));
 
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -756,7 +757,7 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
         let leaving = nodes.remove(target);
         leaving.shutdown().await.unwrap();
         let started = tokio::time::Instant::now();
-        write_with_retry(&nodes[0], shard, 1, 0).await;
+        write_test_batch_with_retry(&nodes[0], shard, 1, 0).await;
         assert!(started.elapsed() < Duration::from_secs(3), "{:?} until a write succeeds", started.elapsed());
 
         drop(leaving);
@@ -798,7 +799,7 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
                 status.shards.iter().all(|shard| shard.leader == Some(nodes[1].node_id()))
             })
             .await;
-            write_with_retry(&nodes[0], ShardId(1), 1, stopped as i64).await;
+            write_test_batch_with_retry(&nodes[0], ShardId(1), 1, stopped as i64).await;
             nodes.insert(stopped, sites[stopped].restart_on_new_port(&join, 3).await);
             wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         }
@@ -817,7 +818,7 @@ fn stateless_nodes_join_and_leave() {
         let config = |site: &Site| ReplicationConfig { is_storage_node: false, ..site.node_config(&join, 1) };
         let first = site.start_node(listener, config(&site)).await;
         wait_until_ready(&[&first]).await;
-        write_with_retry(&first, ShardId(1), 1, 0).await;
+        write_test_batch_with_retry(&first, ShardId(1), 1, 0).await;
 
         let stateless_members = async || {
             let status = nodes[0].cluster_status().await;
@@ -900,7 +901,7 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
         let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
         nodes.remove(leader_index).simulate_kill().await;
         // The write succeeds because the two remaining nodes are a quorum.
-        write_with_retry(&nodes[0], shard, 1, 0).await;
+        write_test_batch_with_retry(&nodes[0], shard, 1, 0).await;
 
         nodes.pop().unwrap().simulate_kill().await;
         let started = tokio::time::Instant::now();
@@ -913,12 +914,12 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
         let model::seam::ShardWriteError::Failed(failure) = error else { panic!("{error:?}") };
         assert_eq!(failure.code, model::Code::Unavailable);
         assert!(failure.message.contains("shard 1 has no quorum"), "{failure}");
-        // `retry_after` must exceed one second, the longest delay for which a router retries the
-        // write itself.
+        // `retry_after` must exceed one second: for shorter delays, the node that routes the write
+        // retries it instead of returning the error.
         assert!(failure.retry_after.is_some_and(|wait| wait > Duration::from_secs(1)), "{failure:?}");
 
         let restarted = sites[leader_index].restart_on_new_port(&join, 3).await;
-        write_with_retry(&nodes[0], shard, 1, 2).await;
+        write_test_batch_with_retry(&nodes[0], shard, 1, 2).await;
         drop(restarted);
     });
 }

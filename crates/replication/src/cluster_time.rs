@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_of_clocks_determines_the_time() {
+    fn quorum_of_node_clocks_determines_the_cluster_time() {
         for (local_ms, peer_times, members, expected) in [
             (5, vec![], 1, Some(5)),
             (5, vec![900, 7], 3, Some(5)),

@@ -15,13 +15,14 @@ use crate::data_dir::{delete_reserve_file_if_disk_full, ensure_disk_reserve_file
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 
-/// For how long after the disk became full its rejected writes are retried internally. After this
-/// period a node with free space has taken over the leadership, if there is such a node.
+/// For how long after the disk became full the writes that it rejects are retried inside the
+/// cluster. By the end of this period, a node with free space has taken over the Raft leadership,
+/// if there is such a node.
 const LEADER_HANDOVER_PERIOD: Duration = Duration::from_secs(3);
 
-/// File systems up to this size in bytes reserve half as much disk space as larger ones. They
-/// cannot reserve less, because a WAL segment must hold several of the largest entries after the
-/// disk has become full.
+/// File systems up to this size in bytes get smaller WAL segments, and so reserve half as much disk
+/// space as larger ones. The reserve cannot be smaller, because a segment must still hold several
+/// Raft log entries of the maximum size once the disk is full.
 const SMALL_DISK_BYTES: u64 = 32 << 30;
 
 /// Returns the WAL segment size, at most `wanted`, for a file system of `total` bytes.
@@ -68,8 +69,8 @@ impl DiskGuard {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Deletes the file that reserves disk space for starting on a full disk, because work that
-    /// frees disk space needs that space.
+    /// Deletes the placeholder file that reserves disk space for starting on a full disk.
+    /// Maintenance that frees disk space first needs some space to work in.
     pub(crate) fn release_reserved_disk_space(&self) {
         if let Err(error) = delete_reserve_file_if_disk_full(&self.dir) {
             tracing::warn!(%error, "failed to release the reserved disk space");

@@ -11,7 +11,7 @@ use crate::raft::types::RaftVote;
 use crate::raft::wire::{Message, RaftResponse};
 
 /// Asserts that, if `data` decodes, the value's encoding is stable across another round trip.
-fn assert_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
+fn assert_encoding_is_stable_after_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
     let Some(value) = decode(data) else { return };
     let bytes = encode(value);
     let decoded = decode(&bytes).unwrap_or_else(|| panic!("the encoded value must decode: {bytes:02x?}"));
@@ -22,14 +22,14 @@ fn assert_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode
 /// decodes. Panics on a defect.
 pub fn assert_decodable_messages_round_trip(data: &[u8]) {
     let copy = |data: &[u8]| Bytes::copy_from_slice(data);
-    assert_round_trip(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
-    assert_round_trip(data, |data| RaftResponse::decode(copy(data)).ok(), |response| response.encode());
-    assert_round_trip(data, Command::decode, |command| command.encode());
-    assert_round_trip(data, decode_membership, |membership| encode_membership(&membership));
-    assert_round_trip(data, AppliedMark::decode, |mark| mark.encode());
-    assert_round_trip(data, Member::decode, |member| member.encode());
-    assert_round_trip(data, |data| Request::decode(data).ok(), |request| request.encode());
-    assert_round_trip(data, Response::decode, |reply| reply.encode());
+    assert_encoding_is_stable_after_round_trip(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
+    assert_encoding_is_stable_after_round_trip(data, |data| RaftResponse::decode(copy(data)).ok(), |response| response.encode());
+    assert_encoding_is_stable_after_round_trip(data, Command::decode, |command| command.encode());
+    assert_encoding_is_stable_after_round_trip(data, decode_membership, |membership| encode_membership(&membership));
+    assert_encoding_is_stable_after_round_trip(data, AppliedMark::decode, |mark| mark.encode());
+    assert_encoding_is_stable_after_round_trip(data, Member::decode, |member| member.encode());
+    assert_encoding_is_stable_after_round_trip(data, |data| Request::decode(data).ok(), |request| request.encode());
+    assert_encoding_is_stable_after_round_trip(data, Response::decode, |reply| reply.encode());
 
     let mut status = storage::StatusSum::default();
     if status.add_shard_status(data).and_then(|()| status.add_shard_status(data)).is_ok() {
@@ -38,7 +38,7 @@ pub fn assert_decodable_messages_round_trip(data: &[u8]) {
 }
 
 /// Returns the seed corpus: the names and bytes of a few valid messages.
-pub fn seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
+pub fn fuzz_seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
     let vote = VoteRequest::new(RaftVote::new(3, 9), Some(new_log_id(2, 40)));
     let command = Command {
         conditions: vec![(b"epoch".to_vec(), Some(vec![1])), (b"map".to_vec(), None)],

@@ -30,7 +30,7 @@ pub(crate) fn replication_config_for_tests(dir: &std::path::Path) -> Replication
 }
 
 /// Returns a peering configuration with a newly bound loopback port.
-pub(crate) async fn loopback_peering_config() -> Peering {
+pub(crate) async fn bind_loopback_peer_listener() -> Peering {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let advertise = listener.local_addr().unwrap().to_string();
     Peering {
@@ -46,7 +46,7 @@ pub(crate) async fn loopback_peering_config() -> Peering {
 async fn start_test_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(SystemClock::new());
     let mut registry = Registry::default();
-    let node = Replication::open(config.clone(), loopback_peering_config().await, clock, &mut registry)
+    let node = Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry)
         .await
         .unwrap();
     assert!(node.wait_caught_up(Duration::from_secs(20)).await, "{:?}", node.startup_progress());
@@ -86,19 +86,19 @@ pub(crate) fn build_test_write_batch(series: std::ops::Range<usize>, step: i64) 
         let labels = series_labels(n);
         let key = topology::placement_key(&TenantId::anonymous(), &labels);
         batch.series.push(ShardSeries::New { labels, key });
-        batch.samples.push(Sample { timestamp: START_MS + step * 1000, value: sample_value(n, step) });
+        batch.samples.push(Sample { timestamp: START_MS + step * 1000, value: test_sample_value_for_series_and_step(n, step) });
         batch.ends.push((batch.samples.len() as u32, 0));
     }
     Arc::new(batch)
 }
 
-pub(crate) fn sample_value(series: usize, step: i64) -> f64 {
+pub(crate) fn test_sample_value_for_series_and_step(series: usize, step: i64) -> f64 {
     series as f64 * 1e6 + step as f64
 }
 
 /// Writes one batch to a shard for each of the time `steps`, and asserts that no sample is
 /// rejected.
-pub(crate) async fn write_batch_per_step(
+pub(crate) async fn write_test_samples_for_steps(
     node: &Replication,
     shard: ShardId,
     series: usize,
@@ -140,7 +140,7 @@ pub(crate) fn read_and_verify_snapshot_samples(source: &dyn model::seam::SeriesS
         let n: usize = data.labels.get("n").unwrap().parse().unwrap();
         for (timestamp, actual) in data.timestamps.iter().zip(&data.values) {
             let step = (timestamp - START_MS) / 1000;
-            assert_eq!(actual.to_bits(), sample_value(n, step).to_bits(), "series {n} step {step}");
+            assert_eq!(actual.to_bits(), test_sample_value_for_series_and_step(n, step).to_bits(), "series {n} step {step}");
             found.push((n, step));
         }
     }
@@ -160,8 +160,8 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         let node = start_test_node(&config).await;
         let shards = node.shard_map().load().all_shards();
         assert_eq!(shards.len(), 2);
-        write_batch_per_step(&node, shards[0], 20, 0..50).await;
-        write_batch_per_step(&node, shards[1], 3, 0..5).await;
+        write_test_samples_for_steps(&node, shards[0], 20, 0..50).await;
+        write_test_samples_for_steps(&node, shards[1], 3, 0..5).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
         let before = node.state_hashes();
         node.simulate_kill().await;
@@ -171,7 +171,7 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
         assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
         assert_eq!(before.len(), node.state_hashes().len());
-        write_batch_per_step(&node, shards[0], 20, 50..80).await;
+        write_test_samples_for_steps(&node, shards[0], 20, 50..80).await;
         node.shutdown().await.unwrap();
         let rejected = node.write(shards[0], build_test_write_batch(0..1, 99)).await;
         assert!(matches!(rejected, Err(ShardWriteError::Failed(f)) if f.message.contains("stopping")));
@@ -180,7 +180,7 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         let node = start_test_node(&config).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
         // Writing the same samples again succeeds and changes nothing: each sample is stored once.
-        write_batch_per_step(&node, shards[0], 20, 70..80).await;
+        write_test_samples_for_steps(&node, shards[0], 20, 70..80).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
         node.flush_all_shards().await.unwrap();
         node.simulate_kill().await;
@@ -226,12 +226,12 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
 
         // An idle shard keeps the first WAL segment from being removed, while a busy shard fills
         // many segments.
-        write_batch_per_step(&node, shards[1], 1, 0..1).await;
+        write_test_samples_for_steps(&node, shards[1], 1, 0..1).await;
         let segments = || std::fs::read_dir(temp.path().join("log")).unwrap().count();
         let mut step = 0;
         let mut max_segments = 0;
         while step < 3000 && (step < 150 || segments() > 6) {
-            write_batch_per_step(&node, shards[0], 2000, step..step + 10).await;
+            write_test_samples_for_steps(&node, shards[0], 2000, step..step + 10).await;
             step += 10;
             max_segments = max_segments.max(segments());
         }
@@ -268,7 +268,7 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         assert!(!node.is_caught_up());
         assert!(node.unready_reason().unwrap().contains("has stopped"), "{:?}", node.unready_reason());
         assert!(node.write(ShardId(1), build_test_write_batch(0..1, 0)).await.is_err());
-        write_batch_per_step(&node, ShardId(2), 1, 0..2).await;
+        write_test_samples_for_steps(&node, ShardId(2), 1, 0..2).await;
     });
 }
 
@@ -278,7 +278,7 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let node = start_test_node(&replication_config_for_tests(dir.path())).await;
         let shard = node.shard_map().load().all_shards()[0];
-        write_batch_per_step(&node, shard, 3, 0..5).await;
+        write_test_samples_for_steps(&node, shard, 3, 0..5).await;
         let group = node.parts.context.local_raft_group_of_shard(shard).unwrap();
         assert!(group.leader_term().is_some() && node.unready_reason().is_none());
 

@@ -193,7 +193,7 @@ impl PeerCalls for Peers {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
-        Box::pin(Self::send_meta_request(self, node, body, timeout))
+        Box::pin(Self::send_cluster_management_request(self, node, body, timeout))
     }
 
     fn send_meta_request_to_address<'a>(
@@ -202,7 +202,7 @@ impl PeerCalls for Peers {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
-        Box::pin(async move { Ok(Self::send_meta_request_to_address(self, address, body, timeout).await?.1) })
+        Box::pin(async move { Ok(Self::send_cluster_management_request_to_address(self, address, body, timeout).await?.1) })
     }
 
     fn fetch_snapshot(

@@ -249,7 +249,7 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
 }
 
 /// Builds a batch of 20 new series with labels of 8 KiB each, 160 KiB in total.
-fn large_batch(step: usize) -> Arc<ShardBatch> {
+fn build_large_write_batch(step: usize) -> Arc<ShardBatch> {
     let mut large = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&build_test_write_batch(0..0, 0)) };
     for n in 0..20 {
         let mut state = (step * 20 + n) as u64;
@@ -272,7 +272,7 @@ fn large_batch(step: usize) -> Arc<ShardBatch> {
 }
 
 #[test]
-fn slow_member_does_not_prevent_log_purging() {
+fn slow_follower_does_not_prevent_raft_log_purging() {
     const MAX_LOG_BYTES: u64 = 2 << 20;
     run_async_test(async {
         let cluster = ThreeNodeCluster::start(|config| ReplicationConfig {
@@ -287,7 +287,7 @@ fn slow_member_does_not_prevent_log_purging() {
         // request.
         cluster.rate.store(150_000, Ordering::Relaxed);
         for step in 0..100 {
-            write_until_acknowledged(leader, large_batch(step)).await;
+            write_until_acknowledged(leader, build_large_write_batch(step)).await;
         }
 
         let (positions, last) =
@@ -299,7 +299,8 @@ fn slow_member_does_not_prevent_log_purging() {
         })
         .await;
 
-        // The snapshot below proves that the log was purged before the slow member had caught up.
+        // The slow follower needs a snapshot only if the Raft log was purged before it caught up,
+        // so waiting for a snapshot verifies that.
         cluster.rate.store(0, Ordering::Relaxed);
         wait_until("the slow member has installed a snapshot", async || {
             cluster.nodes[2].parts.context.metrics.installed_snapshots.get() > 0
@@ -315,7 +316,7 @@ fn slow_member_does_not_prevent_log_purging() {
 }
 
 #[test]
-fn catch_up_completes_under_load_even_if_the_log_is_purged_during_the_snapshot() {
+fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snapshot() {
     run_async_test(async {
         let cluster = ThreeNodeCluster::start_with_snapshot_rate_limit(1 << 20, |config| ReplicationConfig {
             log_bytes: 512 << 10,
@@ -328,7 +329,7 @@ fn catch_up_completes_under_load_even_if_the_log_is_purged_during_the_snapshot()
 
         cluster.rate.store(150_000, Ordering::Relaxed);
         for step in 0..60 {
-            write_until_acknowledged(leader, large_batch(step)).await;
+            write_until_acknowledged(leader, build_large_write_batch(step)).await;
         }
         wait_until("the member fetches a snapshot", async || {
             !member.snapshot_transfers.progress_by_shard().is_empty()

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_timeouts_match_the_documentation() {
+    fn default_cluster_timeouts_match_the_documentation() {
         let ms = Duration::from_millis;
         let timeouts = Timeouts::from_round_trip(crate::ReplicationConfig::default().round_trip);
         assert_eq!((timeouts.heartbeat, timeouts.election), (ms(200), (ms(600), ms(1000))));

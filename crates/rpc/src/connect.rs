@@ -118,7 +118,7 @@ impl DialOptions<'_> {
 
     async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
         let stream = self.connect_tcp().await.map_err(|error| self.unreachable_error(&error))?;
-        reload_credentials(self.security, self.metrics).await;
+        reload_peer_certificates_and_secret(self.security, self.metrics).await;
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
@@ -203,7 +203,7 @@ impl DialOptions<'_> {
 
 /// Reloads the certificates and the secret if their files have changed. On failure, keeps the old
 /// ones and reports the error in the log and in metrics.
-pub(crate) async fn reload_credentials(security: &Security, metrics: &Metrics) {
+pub(crate) async fn reload_peer_certificates_and_secret(security: &Security, metrics: &Metrics) {
     if security.tls.is_none() && !security.secret.has_file() {
         return;
     }
@@ -211,7 +211,7 @@ pub(crate) async fn reload_credentials(security: &Security, metrics: &Metrics) {
     let task_security = security.clone();
     let refreshed = tokio::task::spawn_blocking(move || {
         (
-            task_security.tls.as_ref().map_or(Ok(false), |tls| tls.reload_if_changed()),
+            task_security.tls.as_ref().map_or(Ok(false), |tls| tls.reload_certificates_if_changed()),
             task_security.secret.reload_if_changed(),
         )
     });

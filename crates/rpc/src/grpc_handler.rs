@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::codec::{batch, report, series, status};
 use crate::identity::Identity;
 use crate::rate_limit::RateLimiter;
-use crate::remote::{decode_read_requirement, from_wire_selector};
+use crate::remote::{decode_replica_freshness_requirement, select_request_from_rpc_selector};
 use crate::service::{AdmissionKind, PeerService, ReadRejection};
 use crate::wire;
 use crate::wire::peer_server::Peer;
@@ -55,7 +55,7 @@ impl Peer for GrpcHandler {
         let (sender, responses) = mpsc::channel(1);
         let service = Arc::clone(&self.service);
         let peer = self.peer.clone();
-        tokio::runtime::Handle::current().spawn(serve_call_stream(
+        tokio::runtime::Handle::current().spawn(serve_multiplexed_peer_rpcs(
             service,
             peer,
             request.into_inner(),
@@ -78,7 +78,7 @@ impl Peer for GrpcHandler {
         // check.
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         tokio::task::spawn_blocking(move || {
-            if let Err(failure) = send_series(source.as_ref(), &select, &sender) {
+            if let Err(failure) = stream_selected_series_to_peer(source.as_ref(), &select, &sender) {
                 // Sending the error status fails if the reading peer has disconnected, which is
                 // harmless.
                 let _ = sender.blocking_send(Err(status::to_grpc_status(&failure)));
@@ -192,7 +192,7 @@ impl GrpcHandler {
     ) -> Result<Arc<dyn SeriesSource>, Status> {
         let replica = replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
         let source =
-            self.service.wait_for_replica(ShardId(replica.shard), decode_read_requirement(&replica)).await;
+            self.service.wait_for_replica(ShardId(replica.shard), decode_replica_freshness_requirement(&replica)).await;
         source.map_err(|failure| status::to_grpc_status(&failure))
     }
 }
@@ -218,10 +218,10 @@ fn parse_selector(
     service: &dyn PeerService,
 ) -> Result<SelectRequest, Status> {
     let selector = selector.ok_or_else(|| invalid_argument_status("the request has no selector"))?;
-    from_wire_selector(selector, service).map_err(|failure| status::to_grpc_status(&failure))
+    select_request_from_rpc_selector(selector, service).map_err(|failure| status::to_grpc_status(&failure))
 }
 
-fn send_series(
+fn stream_selected_series_to_peer(
     source: &dyn SeriesSource,
     select: &SelectRequest,
     parts: &mpsc::Sender<Result<wire::SeriesPart, Status>>,
@@ -304,7 +304,7 @@ fn execute_label_or_metadata_lookup(
 }
 
 /// Executes the calls of one stream concurrently, and sends each response as soon as it is ready.
-async fn serve_call_stream(
+async fn serve_multiplexed_peer_rpcs(
     service: Arc<dyn PeerService>,
     peer: Identity,
     mut calls: Streaming<wire::CallFrame>,
@@ -323,14 +323,14 @@ async fn serve_call_stream(
                 }
             }
             permit = responses.reserve(), if !outbox.is_empty() => match permit {
-                Ok(permit) => permit.send(Ok(take_response_frame(&mut outbox))),
+                Ok(permit) => permit.send(Ok(drain_rpc_responses_into_frame(&mut outbox))),
                 // The caller has disconnected. Returning cancels its running calls.
                 Err(_) => return,
             },
             frame = calls.message(), if running.len() < MAX_CONCURRENT_CALLS => match frame {
                 Ok(Some(frame)) => {
                     for call in frame.calls {
-                        running.push(execute_call(service.as_ref(), &peer, call));
+                        running.push(dispatch_peer_rpc(service.as_ref(), &peer, call));
                     }
                 }
                 Ok(None) => return,
@@ -343,7 +343,7 @@ async fn serve_call_stream(
     }
 }
 
-fn take_response_frame(outbox: &mut Vec<wire::CallResponse>) -> wire::ResponseFrame {
+fn drain_rpc_responses_into_frame(outbox: &mut Vec<wire::CallResponse>) -> wire::ResponseFrame {
     let mut bytes = 0;
     let fitting = outbox.iter().take_while(|response| {
         let is_first = bytes == 0;
@@ -354,7 +354,7 @@ fn take_response_frame(outbox: &mut Vec<wire::CallResponse>) -> wire::ResponseFr
     wire::ResponseFrame { responses: outbox.drain(..count).collect() }
 }
 
-fn execute_call<'a>(
+fn dispatch_peer_rpc<'a>(
     service: &'a dyn PeerService,
     peer: &'a Identity,
     call: wire::Call,
@@ -372,8 +372,8 @@ fn execute_call<'a>(
                 Ok(wire::Kind::Raft) => {
                     service.handle_raft_message(peer.node, group, body).await.map(Bytes::from)
                 }
-                Ok(wire::Kind::Write) => handle_write(service, peer, group, &body, origin, timeout).await,
-                Ok(wire::Kind::ReadIndex) => handle_read_index(service, body).await,
+                Ok(wire::Kind::Write) => handle_shard_write_rpc(service, peer, group, &body, origin, timeout).await,
+                Ok(wire::Kind::ReadIndex) => handle_raft_read_index_rpc(service, body).await,
                 Ok(wire::Kind::Unknown) | Err(_) => {
                     Err(Failure::new(Code::Unimplemented, "unsupported call type"))
                 }
@@ -394,7 +394,7 @@ fn execute_call<'a>(
     })
 }
 
-async fn handle_write(
+async fn handle_shard_write_rpc(
     service: &dyn PeerService,
     peer: &Identity,
     shard: u64,
@@ -403,13 +403,13 @@ async fn handle_write(
     timeout: Duration,
 ) -> Result<Bytes, Failure> {
     let shard = u32::try_from(shard).map_err(|_| Failure::invalid("there is no such shard"))?;
-    let mut batch = batch::decode(body).map_err(|error| Failure::invalid(error.to_string()))?;
+    let mut batch = batch::decode_shard_batch(body).map_err(|error| Failure::invalid(error.to_string()))?;
     batch.origin = batch::decode_write_origin(origin);
     let written = service.write_batch(peer.node, ShardId(shard), batch, timeout).await;
-    Ok(report::encode(&written).into())
+    Ok(report::encode_shard_write_response(&written).into())
 }
 
-async fn handle_read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
+async fn handle_raft_read_index_rpc(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
     let request = wire::ReadIndexRequest::decode(body)
         .map_err(|error| Failure::invalid(format!("read index request: {error}")))?;
     let indexes = service.raft_read_indexes(request.shards.into_iter().map(ShardId).collect()).await;

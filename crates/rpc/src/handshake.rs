@@ -59,28 +59,29 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     version: u16,
 ) -> Result<Identity, HandshakeError> {
     let hello = build_handshake_hello(local, lane, version)?;
-    send_message(stream, &hello).await?;
+    send_handshake_message(stream, &hello).await?;
 
-    let challenge = receive_response(stream).await?;
+    let challenge = receive_handshake_response(stream).await?;
     let (peer_version, peer) = parse_handshake_challenge(&challenge)
-        .ok_or_else(|| rejection_error("failed to decode its challenge"))?;
-    check_version_and_cluster(local, peer_version, &peer)?;
+        .ok_or_else(|| handshake_rejection_error("failed to decode its challenge"))?;
+    check_peer_protocol_version_and_cluster(local, peer_version, &peer)?;
 
     let keys = secret.valid_keys();
     let proofs: Vec<u8> = keys
         .iter()
-        .flat_map(|key| compute_proof(key, b"caller", &hello, &challenge).as_ref().to_vec())
+        .flat_map(|key| compute_handshake_hmac(key, b"caller", &hello, &challenge).as_ref().to_vec())
         .collect();
-    send_message(stream, &proofs).await?;
+    send_handshake_message(stream, &proofs).await?;
 
-    let welcome = receive_response(stream).await?;
-    if find_secret_matching_hmac_proofs(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
-        return Err(rejection_error("it does not know the cluster's secret (--cluster.secret-file)"));
+    let welcome = receive_handshake_response(stream).await?;
+    if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
+        return Err(handshake_rejection_error("it does not know the cluster's secret (--cluster.secret-file)"));
     }
     Ok(peer)
 }
 
-/// An authenticated client: its identity, the lane it requested, and the secret it proved.
+/// A client that has completed the handshake: its node identity, the class of traffic (lane) that
+/// it requested, and the id of the cluster secret that it authenticated with.
 pub(crate) type AcceptedPeer = (Identity, Lane, SecretId);
 
 /// Performs the server side of the handshake. If the client is rejected, sends it the reason.
@@ -95,7 +96,7 @@ pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
         message.extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)]);
         // Ignore errors while sending the rejection: the client may have disconnected already, and
         // is rejected either way.
-        let _ = send_message(stream, &message).await;
+        let _ = send_handshake_message(stream, &message).await;
         let _ = stream.shutdown().await;
     }
     result
@@ -106,56 +107,56 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     local: &Identity,
     secret: &Secret,
 ) -> Result<AcceptedPeer, HandshakeError> {
-    let hello = receive_message(stream).await?;
+    let hello = receive_handshake_message(stream).await?;
     let (version, lane, peer) = parse_handshake_hello(&hello)
-        .ok_or_else(|| rejection_error("this port is for nodes of an Isobar cluster"))?;
-    check_version_and_cluster(local, version, &peer)?;
+        .ok_or_else(|| handshake_rejection_error("this port is for nodes of an Isobar cluster"))?;
+    check_peer_protocol_version_and_cluster(local, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
-        return Err(rejection_error("the handshake names no node or an unknown kind of traffic"));
+        return Err(handshake_rejection_error("the handshake names no node or an unknown kind of traffic"));
     };
 
     let challenge = build_handshake_challenge(local)?;
     let mut message = vec![STATUS_OK];
     message.extend_from_slice(&challenge);
-    send_message(stream, &message).await?;
+    send_handshake_message(stream, &message).await?;
 
-    let proofs = receive_message(stream).await?;
+    let proofs = receive_handshake_message(stream).await?;
     let keys = secret.valid_keys();
-    let Some(key) = find_secret_matching_hmac_proofs(&keys, b"caller", &hello, &challenge, &proofs) else {
-        return Err(rejection_error("the caller does not know the cluster's secret (--cluster.secret-file)"));
+    let Some(key) = find_secret_that_verifies_handshake_hmac(&keys, b"caller", &hello, &challenge, &proofs) else {
+        return Err(handshake_rejection_error("the caller does not know the cluster's secret (--cluster.secret-file)"));
     };
 
     let mut message = vec![STATUS_OK];
-    message.extend_from_slice(compute_proof(key, b"answerer", &hello, &challenge).as_ref());
-    send_message(stream, &message).await?;
+    message.extend_from_slice(compute_handshake_hmac(key, b"answerer", &hello, &challenge).as_ref());
+    send_handshake_message(stream, &message).await?;
     Ok((peer, lane, key.id))
 }
 
-fn rejection_error(reason: impl Into<String>) -> HandshakeError {
+fn handshake_rejection_error(reason: impl Into<String>) -> HandshakeError {
     HandshakeError::Rejected(reason.into())
 }
 
 /// Checks the peer's wire version, cluster name and cluster id. None of these checks needs the
 /// secret.
-fn check_version_and_cluster(local: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
+fn check_peer_protocol_version_and_cluster(local: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
     if version > WIRE_VERSION {
-        return Err(rejection_error(format!(
+        return Err(handshake_rejection_error(format!(
             "node {} uses peer protocol version {version}, node {} supports up to {WIRE_VERSION}: upgrade that node first",
             peer.node, local.node
         )));
     }
     if version == 0 {
-        return Err(rejection_error("peer protocol version 0 does not exist"));
+        return Err(handshake_rejection_error("peer protocol version 0 does not exist"));
     }
 
     if peer.cluster_name != local.cluster_name {
-        return Err(rejection_error(format!(
+        return Err(handshake_rejection_error(format!(
             "node {} belongs to cluster {:?}, node {} to cluster {:?} (--cluster.name)",
             peer.node, peer.cluster_name, local.node, local.cluster_name
         )));
     }
     if peer.cluster_id != local.cluster_id && peer.cluster_id != 0 && local.cluster_id != 0 {
-        return Err(rejection_error(format!(
+        return Err(handshake_rejection_error(format!(
             "nodes {} and {} belong to two clusters that are both named {:?} (ids {:016x} and {:016x})",
             peer.node, local.node, local.cluster_name, peer.cluster_id, local.cluster_id
         )));
@@ -194,8 +195,9 @@ fn encode_node_identity(out: &mut Vec<u8>, identity: &Identity) {
     out.extend_from_slice(name);
 }
 
-/// Parses a hello message into version, lane and identity. A newer version may have a different
-/// format, in which case only the version is meaningful.
+/// Parses the client's first handshake message into its protocol version, class of traffic (lane)
+/// and node identity. A newer version may have a different format, in which case only the version
+/// is meaningful.
 fn parse_handshake_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
     let rest = bytes.strip_prefix(MAGIC)?;
     let (version, rest) = rest.split_first_chunk()?;
@@ -206,7 +208,7 @@ fn parse_handshake_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> 
     };
     match parsed() {
         Some((lane, identity)) => Some((version, lane, identity)),
-        None if version > WIRE_VERSION => Some((version, None, unknown_identity())),
+        None if version > WIRE_VERSION => Some((version, None, placeholder_node_identity())),
         None => None,
     }
 }
@@ -216,12 +218,12 @@ fn parse_handshake_challenge(bytes: &[u8]) -> Option<(u16, Identity)> {
     let version = u16::from_be_bytes(*version);
     match parse_node_identity(rest) {
         Some(identity) => Some((version, identity)),
-        None if version > WIRE_VERSION => Some((version, unknown_identity())),
+        None if version > WIRE_VERSION => Some((version, placeholder_node_identity())),
         None => None,
     }
 }
 
-fn unknown_identity() -> Identity {
+fn placeholder_node_identity() -> Identity {
     Identity { cluster_name: String::new(), cluster_id: 0, node: NodeId(0) }
 }
 
@@ -240,7 +242,7 @@ fn parse_node_identity(bytes: &[u8]) -> Option<Identity> {
 
 /// Builds the input of the HMAC. Each part is length-prefixed, so that different handshakes never
 /// sign the same bytes.
-fn build_hmac_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
+fn build_handshake_hmac_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     let mut text = b"isobar peer ".to_vec();
     for part in [role, hello, challenge] {
         text.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -249,12 +251,12 @@ fn build_hmac_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     text
 }
 
-fn compute_proof(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
-    hmac::sign(&key.hmac, &build_hmac_input(role, hello, challenge))
+fn compute_handshake_hmac(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
+    hmac::sign(&key.hmac, &build_handshake_hmac_input(role, hello, challenge))
 }
 
 /// Returns the cluster secret key that verifies one of the handshake HMACs in `proofs`, if any.
-fn find_secret_matching_hmac_proofs<'a>(
+fn find_secret_that_verifies_handshake_hmac<'a>(
     keys: &'a [Key],
     role: &[u8],
     hello: &[u8],
@@ -265,11 +267,11 @@ fn find_secret_matching_hmac_proofs<'a>(
     if !rest.is_empty() || proofs.len() > MAX_SECRETS {
         return None;
     }
-    let text = build_hmac_input(role, hello, challenge);
+    let text = build_handshake_hmac_input(role, hello, challenge);
     keys.iter().find(|key| proofs.iter().any(|proof| hmac::verify(&key.hmac, &text, proof).is_ok()))
 }
 
-async fn send_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Result<()> {
+async fn send_handshake_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Result<()> {
     let len =
         u16::try_from(message.len()).map_err(|_| io::Error::other("a handshake message is too long"))?;
     let mut bytes = len.to_be_bytes().to_vec();
@@ -278,10 +280,10 @@ async fn send_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> 
     stream.flush().await
 }
 
-async fn receive_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+async fn receive_handshake_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
     let len = usize::from(stream.read_u16().await?);
     if len > MAX_MESSAGE_LEN {
-        return Err(rejection_error("this port is for nodes of an Isobar cluster"));
+        return Err(handshake_rejection_error("this port is for nodes of an Isobar cluster"));
     }
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
@@ -290,17 +292,17 @@ async fn receive_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>
 
 /// Receives a response from the server and strips its status byte. Returns an error for a
 /// rejection.
-async fn receive_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
-    let mut message = receive_message(stream).await?;
+async fn receive_handshake_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+    let mut message = receive_handshake_message(stream).await?;
     match message.first() {
         Some(&STATUS_OK) => {
             message.remove(0);
             Ok(message)
         }
         Some(&STATUS_REJECTED) => {
-            Err(rejection_error(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
+            Err(handshake_rejection_error(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
         }
-        _ => Err(rejection_error("it is not an Isobar node")),
+        _ => Err(handshake_rejection_error("it is not an Isobar node")),
     }
 }
 
@@ -308,11 +310,11 @@ async fn receive_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8
 mod tests {
     use super::*;
 
-    fn test_identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
+    fn test_node_identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
         Identity { cluster_name: cluster.into(), cluster_id, node: NodeId(node) }
     }
 
-    fn test_secret(text: &str) -> Secret {
+    fn test_cluster_secret(text: &str) -> Secret {
         Secret::new(text.as_bytes()).unwrap()
     }
 
@@ -343,26 +345,26 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_of_the_same_cluster_complete_the_handshake() {
-        let a = test_identity("eu", 0, 1);
-        let b = test_identity("eu", 9, 2);
-        let s = test_secret("a secret of 16+ bytes");
+        let a = test_node_identity("eu", 0, 1);
+        let b = test_node_identity("eu", 9, 2);
+        let s = test_cluster_secret("a secret of 16+ bytes");
         let (client_result, server_result) = run_handshake((&a, &s, WIRE_VERSION), (&b, &s)).await;
         assert_eq!(client_result, Ok(b));
         assert_eq!(server_result, Ok((a, Lane::Data)));
     }
 
     #[tokio::test]
-    async fn invalid_client_is_rejected_with_the_reason() {
-        let eu = test_identity("eu", 7, 1);
-        let s = test_secret("a secret of 16+ bytes");
-        let wrong = test_secret("another secret, also long");
+    async fn peer_handshake_rejects_an_invalid_client_with_the_reason() {
+        let eu = test_node_identity("eu", 7, 1);
+        let s = test_cluster_secret("a secret of 16+ bytes");
+        let wrong = test_cluster_secret("another secret, also long");
         let cases = [
-            (test_identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
-            (test_identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
-            (test_identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
-            (test_identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
-            (test_identity("eu", 7, 2), &s, 0, "version 0"),
-            (test_identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
+            (test_node_identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
+            (test_node_identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
+            (test_node_identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
+            (test_node_identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
+            (test_node_identity("eu", 7, 2), &s, 0, "version 0"),
+            (test_node_identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
         ];
 
         for (caller, secret, version, reason) in cases {
@@ -374,15 +376,15 @@ mod tests {
 
     #[tokio::test]
     async fn secret_can_be_rotated_node_by_node() {
-        let a = test_identity("eu", 7, 1);
-        let b = test_identity("eu", 7, 2);
+        let a = test_node_identity("eu", 7, 1);
+        let b = test_node_identity("eu", 7, 2);
         let [old, new, both, reversed] = [
             "the old secret, 16+ bytes",
             "the new secret, 16+ bytes",
             "the old secret, 16+ bytes\n\nthe new secret, 16+ bytes",
             "the new secret, 16+ bytes\n\nthe old secret, 16+ bytes",
         ]
-        .map(test_secret);
+        .map(test_cluster_secret);
 
         for (first, second, succeeds) in [
             (&old, &both, true),
@@ -404,22 +406,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn server_without_the_secret_is_rejected() {
+    async fn peer_handshake_rejects_a_server_without_the_cluster_secret() {
         // The rogue server accepts any proof but cannot compute a valid one itself.
-        let a = test_identity("eu", 7, 1);
-        let b = test_identity("eu", 7, 2);
+        let a = test_node_identity("eu", 7, 1);
+        let b = test_node_identity("eu", 7, 2);
         let (mut client_stream, mut server_stream) = tokio::io::duplex(4096);
         let rogue = async {
-            receive_message(&mut server_stream).await.unwrap();
+            receive_handshake_message(&mut server_stream).await.unwrap();
             let mut message = vec![STATUS_OK];
             message.extend_from_slice(&build_handshake_challenge(&b).unwrap());
-            send_message(&mut server_stream, &message).await.unwrap();
+            send_handshake_message(&mut server_stream, &message).await.unwrap();
             let mut echoed = vec![STATUS_OK];
-            echoed.extend_from_slice(&receive_message(&mut server_stream).await.unwrap());
-            send_message(&mut server_stream, &echoed).await.unwrap();
+            echoed.extend_from_slice(&receive_handshake_message(&mut server_stream).await.unwrap());
+            send_handshake_message(&mut server_stream, &echoed).await.unwrap();
         };
 
-        let secret = test_secret("a secret of 16+ bytes");
+        let secret = test_cluster_secret("a secret of 16+ bytes");
         let client_result = client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
         let (client_result, ()) = tokio::join!(client_result, rogue);
         assert!(
@@ -428,9 +430,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn garbage_input_fails_without_panicking() {
-        let eu = test_identity("eu", 7, 1);
-        let s = test_secret("a secret of 16+ bytes");
+    async fn peer_handshake_fails_on_garbage_input_without_panicking() {
+        let eu = test_node_identity("eu", 7, 1);
+        let s = test_cluster_secret("a secret of 16+ bytes");
         let mut valid_hello = Vec::new();
         let hello = build_handshake_hello(&eu, Lane::Data, 1).unwrap();
         valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());

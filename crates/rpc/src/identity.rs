@@ -1,4 +1,5 @@
-//! A node's identity towards its peers, and the kinds of traffic that have separate connections.
+//! The identity that a node presents to its peers, and the lanes: classes of peer traffic that each
+//! have a separate connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,8 +8,8 @@ use arc_swap::ArcSwap;
 use model::NodeId;
 use parking_lot::RwLock;
 
-/// The version of the whole peer protocol. A node rejects peers with a newer version, because only
-/// the newer binary knows what changed.
+/// The version of the protocol between nodes. A node rejects peers with a newer version, because it
+/// cannot know whether the newer protocol is compatible.
 pub const WIRE_VERSION: u16 = 1;
 
 /// The identity that a node presents in the handshake.

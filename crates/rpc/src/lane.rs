@@ -225,7 +225,7 @@ impl LaneTask {
                 && Instant::now() < *until
                 && !self.address.has_changed().unwrap_or(false)
             {
-                fail_request(first, error);
+                fail_queued_peer_request(first, error);
                 continue;
             }
 
@@ -260,9 +260,9 @@ impl LaneTask {
                     if self.last_connect_error.is_none() {
                         tracing::warn!(lane = self.lane.as_str(), %error, "a peer is unreachable");
                     }
-                    fail_request(first, &error);
+                    fail_queued_peer_request(first, &error);
                     while let Ok(queued) = self.requests.try_recv() {
-                        fail_request(queued, &error);
+                        fail_queued_peer_request(queued, &error);
                     }
                     self.last_connect_error = Some((error, Instant::now() + RECONNECT_BACKOFF));
                 }
@@ -344,7 +344,7 @@ async fn sleep_until_or_forever(deadline: Option<Instant>) {
     }
 }
 
-fn fail_request(request: LaneRequest, error: &PeerError) {
+fn fail_queued_peer_request(request: LaneRequest, error: &PeerError) {
     // Send errors are ignored throughout this module: they only mean that the caller has stopped
     // waiting.
     match request {
@@ -448,8 +448,8 @@ impl Session {
         }
 
         self.outbox_bytes -= bytes;
-        // The remaining calls did not fit in this frame. Send them with the next one, even if they
-        // allow a delay.
+        // The remaining queued RPC calls did not fit in this frame. Send them in the next frame
+        // without a batching delay, even if they allow one.
         self.urgent_calls = self.outbox.len();
         wire::CallFrame { calls }
     }

@@ -55,7 +55,7 @@ pub use rate_limit::RateLimiter;
 pub use remote::RemoteReplica;
 pub use secret::Secret;
 pub use security::{Security, Tls, TlsFiles};
-pub use serve::{ServeConfig, ServerHandle, serve_peers};
+pub use serve::{ServeConfig, ServerHandle, start_peer_rpc_server};
 pub use service::{
     AdmissionKind, PeerService, ReadRejection, ReadRequirement, SnapshotPartSink, SnapshotParts,
 };

@@ -256,7 +256,7 @@ impl Peers {
         batch: &ShardBatch,
         timeout: Duration,
     ) -> Result<WriteResponse, PeerError> {
-        let body = Bytes::from(batch::encode(batch));
+        let body = Bytes::from(batch::encode_shard_batch(batch));
         let origin = batch::encode_write_origin(batch.origin);
         let call = Call {
             kind: wire::Kind::Write,
@@ -267,7 +267,7 @@ impl Peers {
             origin,
         };
         let response = self.send_rpc_over_peer_connection(node, Lane::Request, call).await?;
-        report::decode(&response).map_err(|error| self.malformed_response_error(node, error))
+        report::decode_shard_write_response(&response).map_err(|error| self.malformed_response_error(node, error))
     }
 
     /// Requests read indexes for `shards` from `node`, their presumed leader. The results are in
@@ -302,9 +302,10 @@ impl Peers {
         Ok(indexes.collect())
     }
 
-    /// Evaluates an opaque plan fragment on `node` and returns the partial result. Its size is not
-    /// limited here; the caller sets a limit in the fragment. `idle_timeout` bounds the wait for
-    /// each part. Dropping the future cancels the remote work.
+    /// Has `node` evaluate a fragment of a query plan, which is opaque to this crate, and returns
+    /// the partial result. The result's size is not limited here; the caller sets a limit in the
+    /// fragment. `idle_timeout` bounds the wait for each response message. Dropping the future
+    /// cancels the remote work.
     pub async fn evaluate_query_fragment_on_node(
         &self,
         node: NodeId,
@@ -312,7 +313,7 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
         let request = wire::FragmentRequest { fragment };
-        let parts = self.call_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+        let parts = self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
             client.fragment(request).await
         });
         let mut parts = parts.await?;
@@ -329,14 +330,14 @@ impl Peers {
     }
 
     /// Sends a cluster management request, whose body is opaque to this crate, to `node`.
-    pub async fn send_meta_request(
+    pub async fn send_cluster_management_request(
         &self,
         node: NodeId,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let request = wire::MetaRequest { body };
-        let response = self.call_on_new_stream(node, Lane::Control, timeout, |mut client| async move {
+        let response = self.call_grpc_on_new_stream(node, Lane::Control, timeout, |mut client| async move {
             client.meta(request).await
         });
         Ok(response.await?.body)
@@ -344,7 +345,7 @@ impl Peers {
 
     /// Sends an opaque cluster management request to the node at `address`, over a new connection.
     /// Returns that node's identity and its response.
-    pub async fn send_meta_request_to_address(
+    pub async fn send_cluster_management_request_to_address(
         &self,
         address: &str,
         body: Bytes,
@@ -380,7 +381,7 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Snapshot, PeerError> {
         let request = wire::SnapshotRequest { descriptor };
-        let parts = self.call_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+        let parts = self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
             client.snapshot(request).await
         });
         Ok(Snapshot {
@@ -397,7 +398,7 @@ impl Peers {
         request: wire::LookupRequest,
         timeout: Duration,
     ) -> Result<wire::LookupResponse, PeerError> {
-        self.call_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
+        self.call_grpc_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
             client.look(request).await
         })
         .await
@@ -409,14 +410,14 @@ impl Peers {
         request: wire::SelectRequest,
         timeout: Duration,
     ) -> Result<Streaming<wire::SeriesPart>, PeerError> {
-        self.call_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
+        self.call_grpc_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
             client.select(request).await
         })
         .await
     }
 
     /// Makes a gRPC call to `node` on its own HTTP/2 stream. Dropping the future resets the stream.
-    async fn call_on_new_stream<T, F>(
+    async fn call_grpc_on_new_stream<T, F>(
         &self,
         node: NodeId,
         lane: Lane,

@@ -1,10 +1,10 @@
 //! Remote replicas of a shard as a source of series.
 //!
 //! Requests are hedged: one replica is queried first, and if it fails or is slow to respond, the
-//! next one is queried too. The first to respond serves the whole call. Tasks make the calls while
-//! the compute thread waits. A select reads a few parts ahead, whose bytes are charged to the
-//! query's budget until they are decoded. Cancelling the query or dropping the iterator stops the
-//! remote work.
+//! next one is queried too. The first to respond serves the whole call. Async tasks make the RPCs
+//! while the query's thread waits. A select prefetches a few response messages, whose bytes count
+//! towards the query's memory until they are decoded. Cancelling the query or dropping the iterator
+//! stops the remote work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -175,7 +175,7 @@ impl SeriesSource for RemoteReplica {
         request.budget.check_cancellation_and_limits()?;
         let call = wire::SelectRequest {
             replica: Some(self.to_wire_replica()),
-            selector: Some(to_wire_selector(request)),
+            selector: Some(select_request_to_rpc_selector(request)),
         };
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let budget = Arc::clone(&request.budget);
@@ -190,7 +190,7 @@ impl SeriesSource for RemoteReplica {
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let response = self.send_lookup_request_blocking(
-            to_wire_selector(request),
+            select_request_to_rpc_selector(request),
             &request.budget,
             wire::LookupKind::Series,
             "",
@@ -203,7 +203,7 @@ impl SeriesSource for RemoteReplica {
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
         Ok(self
             .send_lookup_request_blocking(
-                to_wire_selector(request),
+                select_request_to_rpc_selector(request),
                 &request.budget,
                 wire::LookupKind::LabelNames,
                 "",
@@ -220,7 +220,7 @@ impl SeriesSource for RemoteReplica {
     ) -> Result<Vec<String>, Failure> {
         Ok(self
             .send_lookup_request_blocking(
-                to_wire_selector(request),
+                select_request_to_rpc_selector(request),
                 &request.budget,
                 wire::LookupKind::LabelValues,
                 name,
@@ -231,7 +231,7 @@ impl SeriesSource for RemoteReplica {
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         let response = self.send_lookup_request_blocking(
-            to_wire_selector(request),
+            select_request_to_rpc_selector(request),
             &request.budget,
             wire::LookupKind::Exemplars,
             "",
@@ -393,7 +393,7 @@ impl Drop for RemoteSeries<'_> {
     }
 }
 
-fn to_wire_selector(request: &SelectRequest) -> wire::Selector {
+fn select_request_to_rpc_selector(request: &SelectRequest) -> wire::Selector {
     let matchers = request.matchers.iter().map(|matcher| wire::Matcher {
         name: matcher.name().to_owned(),
         op: match matcher.match_op() {
@@ -416,7 +416,7 @@ fn to_wire_selector(request: &SelectRequest) -> wire::Selector {
 }
 
 /// Converts a wire selector to a select request, with a budget from `service`.
-pub(crate) fn from_wire_selector(
+pub(crate) fn select_request_from_rpc_selector(
     selector: wire::Selector,
     service: &dyn crate::PeerService,
 ) -> Result<SelectRequest, Failure> {
@@ -447,7 +447,7 @@ pub(crate) fn from_wire_selector(
 }
 
 /// Decodes the read requirement from a request for a replica.
-pub(crate) fn decode_read_requirement(replica: &wire::Replica) -> ReadRequirement {
+pub(crate) fn decode_replica_freshness_requirement(replica: &wire::Replica) -> ReadRequirement {
     match replica.max_staleness_ms {
         0 => ReadRequirement::Applied(LogIndex(replica.applied)),
         age => ReadRequirement::MaxStaleness(Duration::from_millis(age)),

@@ -64,7 +64,7 @@ impl Secret {
     /// Parses one secret, or two separated by an empty line. Surrounding whitespace, such as a
     /// file's final newline, is ignored. Fails if a secret is too short.
     pub fn new(text: &[u8]) -> Result<Self, SetupError> {
-        Ok(Self::from_keys_and_file(parse_secrets(text, "cluster secret")?, None, None))
+        Ok(Self::from_keys_and_file(parse_cluster_secrets(text, "cluster secret")?, None, None))
     }
 
     /// Loads the secret from `file`. [`Secret::reload_if_changed`] picks up later changes.
@@ -147,11 +147,11 @@ impl fmt::Debug for Secret {
 fn read_secret_file(file: &Path) -> Result<Vec<Key>, SetupError> {
     let path = file.display().to_string();
     let text = std::fs::read(file).map_err(|error| SetupError::new(path.clone(), &error))?;
-    parse_secrets(&text, &path)
+    parse_cluster_secrets(&text, &path)
 }
 
 /// Parses the secrets in `text`. `origin` names their source in error messages.
-fn parse_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupError> {
+fn parse_cluster_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupError> {
     let mut secrets: Vec<Vec<u8>> = vec![Vec::new()];
     for line in text.trim_ascii().split_inclusive(|byte| *byte == b'\n') {
         match secrets.last_mut() {
@@ -187,20 +187,20 @@ mod tests {
 
     use super::*;
 
-    fn secret_ids(secret: &Secret) -> Vec<SecretId> {
+    fn ids_of_valid_secrets(secret: &Secret) -> Vec<SecretId> {
         secret.valid_keys().iter().map(|key| key.id).collect()
     }
 
     #[test]
-    fn only_an_empty_line_separates_secrets() {
+    fn only_an_empty_line_separates_cluster_secrets() {
         let single_secret = Secret::new(b"  a secret of 16+ bytes\n").unwrap();
-        assert_eq!(secret_ids(&single_secret), secret_ids(&Secret::new(b"a secret of 16+ bytes").unwrap()));
-        assert_eq!(secret_ids(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
+        assert_eq!(ids_of_valid_secrets(&single_secret), ids_of_valid_secrets(&Secret::new(b"a secret of 16+ bytes").unwrap()));
+        assert_eq!(ids_of_valid_secrets(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
 
         let two_secrets = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
         assert_eq!(
-            (secret_ids(&two_secrets).len(), secret_ids(&two_secrets)[0]),
-            (2, secret_ids(&single_secret)[0])
+            (ids_of_valid_secrets(&two_secrets).len(), ids_of_valid_secrets(&two_secrets)[0]),
+            (2, ids_of_valid_secrets(&single_secret)[0])
         );
 
         for (text, expected_error) in [
@@ -214,15 +214,15 @@ mod tests {
     }
 
     #[test]
-    fn changed_file_is_reloaded_and_invalid_file_keeps_the_old_secret() {
+    fn changed_cluster_secret_file_is_reloaded_and_an_invalid_one_keeps_the_old_secret() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("secret");
         let secret = Secret::load_or_create(file.clone()).unwrap();
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let shared = secret.clone();
-        let first = secret_ids(&secret)[0];
+        let first = ids_of_valid_secrets(&secret)[0];
         assert_eq!(
-            secret_ids(&Secret::load_or_create(file.clone()).unwrap()),
+            ids_of_valid_secrets(&Secret::load_or_create(file.clone()).unwrap()),
             [first],
             "an existing file is not overwritten"
         );
@@ -234,12 +234,12 @@ mod tests {
             "clones see the reloaded secret"
         );
 
-        let second = secret_ids(&secret);
+        let second = ids_of_valid_secrets(&secret);
         std::fs::write(&file, "").unwrap();
         assert!(secret.reload_if_changed().unwrap_err().to_string().contains("secret: a secret has 0 bytes"));
         std::fs::remove_file(&file).unwrap();
         assert!(secret.reload_if_changed().is_err());
-        assert_eq!(secret_ids(&secret), second);
+        assert_eq!(ids_of_valid_secrets(&secret), second);
         assert_eq!(format!("{secret:?}"), "<secret>");
     }
 }

@@ -103,7 +103,7 @@ impl Tls {
     /// Reloads the certificate, key and CA files if they have changed, and returns whether they
     /// had. On an error the previous certificates stay in use, and the next call retries. Blocks on
     /// the file system.
-    pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
+    pub fn reload_certificates_if_changed(&self) -> Result<bool, SetupError> {
         let mut loaded_stamps = self.loaded_stamps.lock();
         let current_stamps = read_tls_file_metadata(&self.files)?;
         if *loaded_stamps == Some(current_stamps) {
@@ -147,7 +147,7 @@ fn read_tls_file_metadata(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError
 }
 
 /// Returns the earliest expiry time of any certificate in `chain`, in Unix seconds.
-fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
+fn earliest_certificate_expiry(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
     let mut earliest = i64::MAX;
     for certificate in chain {
         let (_, parsed) =
@@ -178,7 +178,7 @@ fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
         roots.add(ca).map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
     }
     let expires_at =
-        earliest_expiry(&chain).map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
+        earliest_certificate_expiry(&chain).map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
 
     let roots = Arc::new(roots);
     let provider = || Arc::new(rustls::crypto::aws_lc_rs::default_provider());

@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::connect::{
     CONNECTION_WINDOW, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, MAX_REQUEST_BYTES, RuntimeExecutor,
-    STREAM_WINDOW, reload_credentials,
+    STREAM_WINDOW, reload_peer_certificates_and_secret,
 };
 use crate::grpc_handler::GrpcHandler;
 use crate::handshake::{self, AcceptedPeer, HandshakeError};
@@ -141,7 +141,7 @@ struct ServerState {
 
 /// Serves peers on `listener` until the returned handle is dropped. Connections of the control lane
 /// run on Raft's runtime.
-pub fn serve_peers(
+pub fn start_peer_rpc_server(
     listener: TcpListener,
     service: Arc<dyn PeerService>,
     local_identity: LocalIdentity,
@@ -172,7 +172,7 @@ pub fn serve_peers(
 
     data_runtime.spawn(reload_credentials_periodically(Arc::clone(&server)));
     ServerHandle {
-        task: data_runtime.spawn(accept_connections(listener, server)),
+        task: data_runtime.spawn(accept_peer_connections(listener, server)),
         close,
         snapshot_rate_limiter: shared_limiter,
     }
@@ -182,7 +182,7 @@ pub fn serve_peers(
 async fn reload_credentials_periodically(server: Arc<ServerState>) {
     let mut close = server.close.clone();
     loop {
-        reload_credentials(&server.security, &server.metrics).await;
+        reload_peer_certificates_and_secret(&server.security, &server.metrics).await;
         // An error from `wait_for` means that the server handle was dropped.
         if tokio::time::timeout(RECHECK_INTERVAL, close.wait_for(|closed| *closed)).await.is_ok() {
             return;
@@ -190,7 +190,7 @@ async fn reload_credentials_periodically(server: Arc<ServerState>) {
     }
 }
 
-async fn accept_connections(listener: TcpListener, server: Arc<ServerState>) {
+async fn accept_peer_connections(listener: TcpListener, server: Arc<ServerState>) {
     let mut handshakes = PendingHandshakes::default();
     loop {
         let (stream, from) = match listener.accept().await {
@@ -255,7 +255,7 @@ impl ServerState {
         stream: TcpStream,
     ) -> Result<(Stream, AcceptedPeer), (&'static str, String)> {
         stream.set_nodelay(true).map_err(|error| ("io", error.to_string()))?;
-        reload_credentials(&self.security, &self.metrics).await;
+        reload_peer_certificates_and_secret(&self.security, &self.metrics).await;
 
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
@@ -277,7 +277,7 @@ impl ServerState {
     }
 
     /// Waits until a connection is no longer authorized, and returns the reason.
-    async fn wait_until_unauthorized(&self, node: NodeId, secret: SecretId) -> String {
+    async fn wait_until_peer_loses_authorization(&self, node: NodeId, secret: SecretId) -> String {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             if !self.security.secret.is_secret_id_valid(&secret) {
@@ -328,7 +328,7 @@ impl ServerState {
                 result = connection => if let Err(error) = result {
                     tracing::debug!(%error, "a peer's connection ended");
                 },
-                reason = self.wait_until_unauthorized(node, secret) => {
+                reason = self.wait_until_peer_loses_authorization(node, secret) => {
                     tracing::info!(node = self.service.node_name(node), %reason, "closing a peer's connection");
                 }
                 // `wait_for` fails if the server handle was dropped, which also closes the

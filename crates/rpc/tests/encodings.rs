@@ -88,7 +88,7 @@ fn arb_batch_series() -> impl Strategy<Value = BatchSeries> {
 }
 
 prop_compose! {
-    fn arb_batch()(
+    fn arb_shard_write_batch()(
         parts in prop::collection::vec(arb_batch_series(), 0..12),
         tenant in prop::option::of("[a-z]{1,20}"),
         (epoch, incarnation, known_check) in any::<(u64, u64, u128)>(),
@@ -179,9 +179,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn batches_round_trip(original in arb_batch()) {
-        let bytes = batch::encode(&original);
-        let decoded = batch::decode(&bytes).unwrap();
+    fn shard_write_batches_round_trip_through_the_wire_encoding(original in arb_shard_write_batch()) {
+        let bytes = batch::encode_shard_batch(&original);
+        let decoded = batch::decode_shard_batch(&bytes).unwrap();
         prop_assert_eq!(format_batch_for_comparison(&decoded), format_batch_for_comparison(&original));
         for ((_, a), (_, b)) in decoded.histograms.iter().zip(&original.histograms) {
             prop_assert!(a.is_bitwise_equal(b));
@@ -189,31 +189,31 @@ proptest! {
 
         // Truncation at any point is an error, and corrupting any byte causes no panic.
         for cut in 0..bytes.len() {
-            prop_assert!(batch::decode(&bytes[..cut]).is_err(), "cut at {}", cut);
+            prop_assert!(batch::decode_shard_batch(&bytes[..cut]).is_err(), "cut at {}", cut);
         }
         let mut flipped = bytes;
         for index in 0..flipped.len() {
             flipped[index] ^= 0xa5;
-            let _ = batch::decode(&flipped);
+            let _ = batch::decode_shard_batch(&flipped);
             flipped[index] ^= 0xa5;
         }
     }
 
     #[test]
-    fn decoding_garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..400)) {
-        let _ = batch::decode(&bytes);
-        let _ = report::decode(&bytes);
+    fn rpc_decoders_never_panic_on_random_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+        let _ = batch::decode_shard_batch(&bytes);
+        let _ = report::decode_shard_write_response(&bytes);
         let _ = series::decode_series_records(&mut &*bytes, false, &mut SeriesData::default());
         let _ = series::decode_series_records(&mut &*bytes, true, &mut SeriesData::default());
         if let Some(first) = bytes.first_mut() {
             *first = 1;
         }
-        let _ = batch::decode(&bytes);
-        let _ = report::decode(&bytes);
+        let _ = batch::decode_shard_batch(&bytes);
+        let _ = report::decode_shard_write_response(&bytes);
     }
 
     #[test]
-    fn reports_round_trip(
+    fn shard_write_reports_round_trip_through_the_wire_encoding(
         incarnation: u64,
         refs in prop::collection::vec(prop::option::of(any::<u64>()), 0..50),
         written: (u64, u64, u64),
@@ -234,11 +234,11 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
             rejected: [(RejectReason::Fenced, count)].into(),
         };
 
-        let bytes = report::encode(&Ok(original.clone()));
-        let decoded = report::decode(&bytes).unwrap().unwrap();
+        let bytes = report::encode_shard_write_response(&Ok(original.clone()));
+        let decoded = report::decode_shard_write_response(&bytes).unwrap().unwrap();
         prop_assert_eq!(format!("{decoded:?}"), format!("{original:?}"));
         for cut in 0..bytes.len() {
-            prop_assert!(report::decode(&bytes[..cut]).is_err());
+            prop_assert!(report::decode_shard_write_response(&bytes[..cut]).is_err());
         }
     }
 
@@ -273,8 +273,8 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
         }
         originals.push(data);
 
-        // Encode one record per response part, which is the most fragmented form that the decoder
-        // can receive.
+        // Put each encoded series record into a separate response message, which is the most
+        // fragmented form that the decoder can receive.
         let mut parts = Vec::new();
         for data in &originals {
             let mut from = Some(0);
@@ -313,19 +313,19 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
 }
 
 #[test]
-fn oversized_count_is_rejected_before_allocating() {
+fn write_batch_with_an_oversized_series_count_is_rejected_before_allocating() {
     // An encoded batch with version 1, no flags, a zeroed header, and a count of four billion
     // series with no data after it.
     let mut bytes = vec![1, 0, 0, 0];
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0]);
     bytes.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
-    let error = batch::decode(&bytes).unwrap_err();
+    let error = batch::decode_shard_batch(&bytes).unwrap_err();
     assert!(error.to_string().contains("exceeds the remaining bytes"), "{error}");
 }
 
 #[test]
-fn typical_batch_takes_under_eight_bytes_per_sample() {
+fn typical_write_batch_encodes_to_under_eight_bytes_per_sample() {
     let batch = ShardBatch {
         tenant: Some(TenantId::anonymous()),
         series: (0..10_000).map(|n| ShardSeries::Known(SeriesRef(n + 5))).collect(),
@@ -335,6 +335,6 @@ fn typical_batch_takes_under_eight_bytes_per_sample() {
             .collect(),
         ..ShardBatch::default()
     };
-    let bytes = batch::encode(&batch).len();
+    let bytes = batch::encode_shard_batch(&batch).len();
     assert!(bytes < 10_000 * 8, "{bytes} bytes for 10,000 samples");
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common::{
-    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, build_in_memory_test_series, plaintext_security,
+    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, build_in_memory_test_series, peer_security_without_tls,
     start_node_pair,
 };
 use model::seam::{
@@ -35,8 +35,8 @@ fn batch_with_series(series: u64) -> ShardBatch {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_kind_of_call_gets_its_response() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+async fn every_kind_of_peer_rpc_gets_its_response() {
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     for lane in [Lane::Control, Lane::Data] {
         let response =
             a.peers.send_raft_message(b.id(), lane, 42, Bytes::from_static(b"hello"), false, TIMEOUT).await;
@@ -71,20 +71,20 @@ async fn every_kind_of_call_gets_its_response() {
             && large.iter().enumerate().all(|(index, byte)| *byte == index as u8)
     );
     assert_eq!(
-        a.peers.send_meta_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        a.peers.send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
         "1 status"
     );
     let (identity, response) =
-        a.peers.send_meta_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT).await.unwrap();
+        a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT).await.unwrap();
     assert_eq!((identity, &*response), ((**b.identity.load()).clone(), &b"1 join"[..]));
 
-    let unknown = a.peers.send_meta_request(NodeId(3), Bytes::new(), TIMEOUT).await;
+    let unknown = a.peers.send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT).await;
     assert_eq!(unknown, Err(PeerError::UnknownNode(NodeId(3))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_arrives_complete_or_reports_a_failure() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     let mut complete = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await.unwrap();
     for number in 0..SNAPSHOT_PARTS {
         let bytes = complete.receive_next_snapshot_chunk().await.unwrap().unwrap();
@@ -125,7 +125,7 @@ fn read_all_series(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<
 async fn a_remote_replica_reads_like_a_local_one() {
     let local = Arc::new(build_in_memory_test_series(3000));
     let (a, b) = start_node_pair(
-        plaintext_security(),
+        peer_security_without_tls(),
         EchoService { series: Some(Arc::clone(&local)), ..EchoService::default() },
     )
     .await;
@@ -210,7 +210,7 @@ async fn a_remote_replica_reads_like_a_local_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_a_fragment_call_cancels_it_on_the_server() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     let peers = Arc::clone(&a.peers);
     let to = b.id();
     let call = tokio::spawn(async move {
@@ -251,7 +251,7 @@ async fn wait_until_reachable(caller: &Node, target: NodeId) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
-    let (a, mut b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, mut b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     wait_until_reachable(&a, b.id()).await;
 
     // While the peer is down, calls fail quickly instead of hanging.
@@ -286,7 +286,7 @@ async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
 async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
     // A listener that accepts connections but never responds, like a stopped process. A real node
     // replaces it below.
-    let a = Node::start(1, plaintext_security(), EchoService::default()).await;
+    let a = Node::start(1, peer_security_without_tls(), EchoService::default()).await;
     let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
     a.peers.set_address(NodeId(2), &unresponsive.local_addr().unwrap().to_string());
     let call_timeout = Duration::from_millis(150);
@@ -298,7 +298,7 @@ async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
     assert!(matches!(timed_out, Err(PeerError::Timeout { .. })), "{timed_out:?}");
     assert!(started.elapsed() < Duration::from_secs(2));
 
-    let b = Node::start(2, plaintext_security(), EchoService::default()).await;
+    let b = Node::start(2, peer_security_without_tls(), EchoService::default()).await;
     a.add_peer(&b);
     wait_until_reachable(&a, b.id()).await;
 
@@ -313,9 +313,9 @@ async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unexpected_node_at_an_address_is_rejected() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     a.peers.set_address(NodeId(3), &b.address);
-    let rejected = a.peers.send_meta_request(NodeId(3), Bytes::new(), TIMEOUT).await;
+    let rejected = a.peers.send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT).await;
     assert!(
         matches!(&rejected, Err(PeerError::Rejected { reason, .. }) if reason.contains("is now at its address")),
         "{rejected:?}"
@@ -324,7 +324,7 @@ async fn unexpected_node_at_an_address_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     wait_until_reachable(&a, b.id()).await;
     let to = b.id();
 
@@ -369,7 +369,7 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     wait_until_reachable(&a, b.id()).await;
     let call = |lane| a.peers.send_raft_message(b.id(), lane, 1, Bytes::from_static(b"x"), false, TIMEOUT);
     let calls = b.service.raft_messages.load(Ordering::SeqCst);
@@ -391,7 +391,7 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
     // The removed node may still send requests to the meta group, so that it can learn why it is
     // rejected.
     assert_eq!(
-        a.peers.send_meta_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        a.peers.send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
         "1 status"
     );
 
@@ -409,7 +409,7 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_idle_connections_do_not_lock_out_peers() {
-    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     let mut idle_connections = Vec::new();
     for _ in 0..300 {
         idle_connections.push(tokio::net::TcpStream::connect(&b.address).await.unwrap());
@@ -436,7 +436,7 @@ async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() 
     let [a, b] = &nodes[..] else { unreachable!("two nodes") };
     a.add_peer(b);
 
-    let connect = || a.peers.send_meta_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
+    let connect = || a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
     connect().await.unwrap();
     for texts in [[format!("{old}\n{new}"), old.to_owned()], [format!("{old}\n{new}"), new.to_owned()]] {
         for (n, text) in [1, 2].into_iter().zip(texts) {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{EchoService, Node, plaintext_security};
+use common::{EchoService, Node, peer_security_without_tls};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd};
 use rpc::{Lane, PeerError, Security, Tls, TlsFiles};
 use tempfile::TempDir;
@@ -58,20 +58,20 @@ fn tls_file_paths(dir: &TempDir) -> TlsFiles {
     }
 }
 
-fn tls_security(dir: &TempDir) -> Security {
-    Security { tls: Some(Tls::from_files(tls_file_paths(dir), "eu").unwrap()), ..plaintext_security() }
+fn load_peer_tls_settings_from_dir(dir: &TempDir) -> Security {
+    Security { tls: Some(Tls::from_files(tls_file_paths(dir), "eu").unwrap()), ..peer_security_without_tls() }
 }
 
 /// Starts a node with a new certificate for `name`, issued by `signer`.
 async fn start_tls_node(id: u64, signer: &Ca, trusted: &Ca, name: &str, expiry_year: i32) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     write_tls_files(dir.path(), signer, trusted, name, expiry_year);
-    (Node::start(id, tls_security(&dir), EchoService::default()).await, dir)
+    (Node::start(id, load_peer_tls_settings_from_dir(&dir), EchoService::default()).await, dir)
 }
 
 async fn call_peer(client: &Node, server: &Node) -> Result<Bytes, PeerError> {
     client.add_peer(server);
-    client.peers.send_meta_request(server.id(), Bytes::from_static(b"x"), TIMEOUT).await
+    client.peers.send_cluster_management_request(server.id(), Bytes::from_static(b"x"), TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,7 +100,7 @@ async fn only_certificates_of_this_cluster_are_accepted() {
     }
 
     // A plain-text client gets no response from a TLS port, and vice versa.
-    let plain = Node::start(4, plaintext_security(), EchoService::default()).await;
+    let plain = Node::start(4, peer_security_without_tls(), EchoService::default()).await;
     assert!(call_peer(&plain, &b).await.is_err());
     assert!(call_peer(&a, &plain).await.is_err());
     assert_eq!(call_peer(&a, &b).await.unwrap(), "1 x");
@@ -148,7 +148,7 @@ async fn certificates_are_renewed_under_load() {
     // A partially written file leaves the old certificate in use.
     std::fs::write(dir_a.path().join("cert.pem"), "-----BEGIN CERT").unwrap();
     a.peers
-        .send_meta_request_to_address(&b.address, Bytes::new(), TIMEOUT)
+        .send_cluster_management_request_to_address(&b.address, Bytes::new(), TIMEOUT)
         .await
         .expect("the old certificate is still in use");
 
@@ -156,7 +156,7 @@ async fn certificates_are_renewed_under_load() {
     write_tls_files(dir_a.path(), &new_ca, &new_ca, "eu", 4000);
     write_tls_files(dir_b.path(), &new_ca, &new_ca, "eu", 4000);
     a.peers
-        .send_meta_request_to_address(&b.address, Bytes::new(), TIMEOUT)
+        .send_cluster_management_request_to_address(&b.address, Bytes::new(), TIMEOUT)
         .await
         .expect("both use the new certificates");
 

@@ -46,8 +46,9 @@ const DAY: i64 = 24 * HOUR;
 
 /// The file name that is shown for the rule groups of aggregations.
 const FILE: &str = "isobar.stream_aggregation";
-/// The name suffix of the series in which earlier Isobar versions stored the part of a `total`
-/// output that late samples could no longer change.
+/// The metric name suffix of a legacy helper series. Earlier Isobar versions stored in it the part
+/// of an aggregation's `total` output that was final, because late input samples could no longer
+/// change it.
 const SETTLED_SUFFIX: &str = ":settled";
 /// How long a `total` output is still written after its last input sample, in ms, unless the
 /// aggregation interval is longer.
@@ -146,18 +147,20 @@ pub struct Aggregation {
     /// Whether `settle`, the allowed lateness of input samples, is set explicitly in the
     /// configuration.
     pub is_settle_set: bool,
-    /// After a gap longer than this, an input series counts as new.
+    /// An input series of the aggregation counts as a new series after a gap between its samples
+    /// that is longer than this.
     pub staleness_interval: i64,
-    /// A counter's first value above this limit counts as an increase only with evidence that the
-    /// counter is new.
+    /// If the first sample of an input counter is above this limit, its value counts as an increase
+    /// from zero only if there is evidence that the counter has just started.
     pub max_initial_value: f64,
     /// The retention of the input series; 0 leaves their retention unchanged.
     pub keep_input_for: i64,
     /// The [IDs](Aggregation::output_settings_hash) of the other configured aggregations whose
-    /// output metric names have the same suffix. They are never mistaken for this aggregation with
-    /// earlier settings.
+    /// output metric names have the same suffix. Knowing them prevents mistaking one of those
+    /// aggregations for an earlier version of this one.
     pub siblings: Vec<String>,
-    /// The output name suffixes and IDs of the aggregations whose outputs this one reads.
+    /// For each other aggregation whose output series are inputs of this one: its output metric
+    /// name suffix and its ID.
     pub upstream: Vec<(String, String)>,
 }
 
@@ -186,14 +189,14 @@ fn exact_metric_name(matchers: &[Matcher]) -> Option<&str> {
 }
 
 /// Returns a regex that matches the metric names of aggregation outputs.
-fn output_name_pattern() -> String {
+fn aggregation_output_name_regex() -> String {
     let names = AggregationOutput::ALL.map(|(_, name)| name).join("|");
     format!(".+:[0-9][0-9a-z]*(_(by|without)_.+)?_({names})({SETTLED_SUFFIX})?")
 }
 
 /// Adds a matcher that excludes aggregation outputs, unless the selector has an exact metric name.
 fn exclude_aggregation_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
-    let no_output = || Matcher::new(METRIC_NAME, MatchOp::NotRegex, output_name_pattern()).ok();
+    let no_output = || Matcher::new(METRIC_NAME, MatchOp::NotRegex, aggregation_output_name_regex()).ok();
     matchers.iter().cloned().chain(exact_metric_name(matchers).is_none().then(no_output).flatten()).collect()
 }
 
@@ -202,15 +205,15 @@ fn apply_relabeling(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
         return Some(labels);
     }
     let mut builder = LabelsBuilder::from_labels(&labels);
-    relabel::relabel(rules, &mut builder)
+    relabel::apply_relabel_rules(rules, &mut builder)
         .then(|| builder.build().ok())
         .flatten()
         .filter(|labels| !labels.is_empty())
 }
 
 impl Aggregation {
-    /// Returns the text that follows the input's metric name in output names, such as
-    /// `:1m_without_instance_pod`.
+    /// Returns the suffix that the aggregation appends to an input metric name to name its output,
+    /// such as `:1m_without_instance_pod`.
     pub fn output_metric_name_suffix(&self) -> String {
         let part = |word: &str, names: &[String]| {
             if names.is_empty() { String::new() } else { format!("_{word}_{}", names.join("_")) }
@@ -242,9 +245,9 @@ impl Aggregation {
         )
     }
 
-    /// Returns this aggregation's contribution to [`Group::content_digest`], in the form that
-    /// earlier Isobar versions compute. Nodes compare the other settings by
-    /// [`Self::output_settings_hash`].
+    /// Returns the aggregation settings that go into the digest of its rule group
+    /// ([`Group::content_digest`]), formatted as earlier Isobar versions format them. Nodes compare
+    /// the remaining settings by [`Self::output_settings_hash`].
     pub(crate) fn settings_text_for_group_digest(&self) -> String {
         const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
         let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
@@ -264,14 +267,16 @@ impl Aggregation {
         TOTAL_IDLE_TIMEOUT.max(self.interval)
     }
 
-    /// Returns how far before a time range the aggregation's input samples are read, in ms: far
-    /// enough to detect the `total` output series whose inputs stop within the range.
+    /// Returns how far before a time range the aggregation's input samples are read, in ms. This is
+    /// far enough to detect the running totals (`total` outputs) whose input series stop within the
+    /// range.
     fn lookback_ms(&self) -> i64 {
         self.total_idle_timeout_ms() + self.interval
     }
 
-    /// Rounds `time` down to the end of the last complete interval.
-    fn align_to_interval(&self, time: i64) -> i64 {
+    /// Rounds `time` down to a multiple of the aggregation interval, which is the end of the last
+    /// complete interval.
+    fn round_down_to_interval_boundary(&self, time: i64) -> i64 {
         time - time.rem_euclid(self.interval)
     }
 
@@ -284,7 +289,8 @@ impl Aggregation {
         }
     }
 
-    /// Returns whether one of the selectors names an output of `other`.
+    /// Returns whether one of this aggregation's input selectors names an output metric of the
+    /// aggregation `other`.
     pub fn reads_output_of_aggregation(&self, other: &Self) -> bool {
         let is_output = |name: &str| {
             other.outputs.iter().any(|output| {
@@ -313,8 +319,8 @@ impl Aggregation {
         apply_relabeling(&self.output_relabeling, group.with_label(METRIC_NAME, &name))
     }
 
-    /// Returns whether relabeling gives an output the metric name of its input, as far as the
-    /// configuration shows.
+    /// Returns whether the aggregation's relabeling rules give an output series the metric name of
+    /// its input, as far as that can be determined from the configuration alone.
     pub fn output_reuses_input_name(&self) -> bool {
         self.selectors.iter().any(|(_, matchers)| {
             let input =
@@ -327,8 +333,8 @@ impl Aggregation {
         })
     }
 
-    /// Builds the aggregation's rule group. Its single rule only serves to show the inputs, the
-    /// outputs and the health.
+    /// Builds the rule group as which the aggregation is scheduled. Its single rule only serves to
+    /// display the aggregation's inputs, outputs and health.
     pub fn to_rule_group(&self, default_tenant: &TenantId) -> Result<Group, String> {
         let mut rule = RuleSpec::default();
         let mut spec = GroupSpec::default();

@@ -12,7 +12,8 @@ use model::Failure;
 
 use crate::seam::CoordinationStore;
 
-/// The prefix of the keys under which nodes publish their groups. The node id follows it.
+/// The prefix of the coordination store keys under which nodes publish their loaded rule groups.
+/// The node id follows it.
 const NODE_GROUPS_PREFIX: &str = "has/";
 
 /// A node that evaluates rules.
@@ -133,7 +134,7 @@ impl RulerMembership {
 }
 
 /// Returns the key and value with which `node` publishes the groups that it has loaded.
-pub(crate) fn encode_node_groups(node: u64, groups: impl Iterator<Item = u128>) -> (String, Vec<u8>) {
+pub(crate) fn encode_loaded_rule_groups_of_node(node: u64, groups: impl Iterator<Item = u128>) -> (String, Vec<u8>) {
     let mut groups: Vec<u64> = groups.map(|group| group as u64).collect();
     groups.sort_unstable();
     (format!("{NODE_GROUPS_PREFIX}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())
@@ -153,16 +154,16 @@ fn rendezvous_weight(group: u128, node: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn membership_with_nodes(nodes: std::ops::Range<u64>, groups: u64) -> RulerMembership {
+    fn ruler_membership_with_nodes(nodes: std::ops::Range<u64>, groups: u64) -> RulerMembership {
         let peers =
             nodes.clone().map(|node| Peer { node, incarnation: 7, live_since: 100 - node as i64 }).collect();
         RulerMembership { peers, groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect() }
     }
 
     #[test]
-    fn groups_are_spread_evenly_and_only_those_of_a_lost_node_move() {
-        let three = membership_with_nodes(0..3, 3000);
-        let two = membership_with_nodes(0..2, 3000);
+    fn rule_groups_are_spread_evenly_and_only_those_of_a_lost_node_move() {
+        let three = ruler_membership_with_nodes(0..3, 3000);
+        let two = ruler_membership_with_nodes(0..2, 3000);
         let mut counts = [0; 3];
         for group in 0..3000 {
             let owner = three.group_owner(group).unwrap();
@@ -178,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_has_loaded_a_group_owns_it() {
-        let mut roster = membership_with_nodes(0..3, 1);
+    fn only_a_node_that_has_loaded_a_rule_group_owns_it() {
+        let mut roster = ruler_membership_with_nodes(0..3, 1);
         roster.groups_by_node.remove(&0);
         roster.groups_by_node.insert(1, HashSet::new());
         assert!(roster.is_owned_by(0, Peer { node: 2, incarnation: 7, live_since: 0 }));
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_round_trips() {
+    fn rule_group_progress_encoding_round_trips() {
         for is_done in [true, false] {
             let progress = Progress { eval_time: -5, node: u64::MAX, incarnation: 3, is_done };
             assert_eq!(Progress::decode(&progress.encode()), Some(progress));

@@ -10,7 +10,8 @@ use promql::{Expr, ExprKind};
 
 use crate::rule::{Rule, RuleKind};
 
-/// The indexes of rules that may be evaluated concurrently, once all earlier batches are done.
+/// A batch: the indexes of the rules of a group that may be evaluated concurrently, once all
+/// earlier batches are done.
 pub(crate) type Batch = Vec<usize>;
 
 /// The metric names that alerting rules write.
@@ -37,8 +38,9 @@ impl<'r> Input<'r> {
     }
 }
 
-/// Splits the rules into batches. Within a batch, rules keep the order of the group.
-pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
+/// Splits the rules of a group into batches whose rules may be evaluated concurrently. Within a
+/// batch, rules keep the order of the group.
+pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
     // The series that the preceding rules write and read, each with the index of that rule's batch.
     // They are indexed by metric name, which most selectors have, so that large groups take linear
@@ -47,8 +49,8 @@ pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
     let mut read: HashMap<Option<&str>, Vec<(Input<'_>, usize)>> = HashMap::new();
 
     for (index, rule) in rules.iter().enumerate() {
-        let inputs = rule_inputs(rule);
-        let outputs = rule_outputs(rule);
+        let inputs = series_read_by_rule(rule);
+        let outputs = series_written_by_rule(rule);
         let mut batch = 0;
         for input in &inputs {
             let candidates: Vec<_> = match input.exact_metric_name() {
@@ -84,19 +86,19 @@ pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
 
 /// Returns whether `reader` may select a series that `writer` writes.
 pub(crate) fn may_read_output_of_rule(reader: &Rule, writer: &Rule) -> bool {
-    rule_inputs(reader)
+    series_read_by_rule(reader)
         .iter()
-        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_match_rule_output(output)))
+        .any(|input| series_written_by_rule(writer).into_iter().any(|output| input.may_match_rule_output(output)))
 }
 
-fn rule_outputs(rule: &Rule) -> Vec<Output<'_>> {
+fn series_written_by_rule(rule: &Rule) -> Vec<Output<'_>> {
     match rule.kind {
         RuleKind::Recording => vec![(&rule.name, None)],
         RuleKind::Alerting { .. } => ALERT_SERIES.map(|name| (name, Some(rule.name.as_str()))).into(),
     }
 }
 
-fn rule_inputs(rule: &Rule) -> Vec<Input<'_>> {
+fn series_read_by_rule(rule: &Rule) -> Vec<Input<'_>> {
     if rule.label_and_annotation_texts().any(|text| text.may_run_query()) || calls_info_function(&rule.tree) {
         return vec![Input::default()];
     }
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_with_a_query_may_read_anything() {
+    fn alert_with_a_template_query_depends_on_all_earlier_rules() {
         for texts in ["labels", "annotations"] {
             let alert = |text: &str| format!("alert: A, expr: up, {texts}: {{x: '{text}'}}");
             let check_between_records = |alert: &str, expected: &[&[usize]]| {

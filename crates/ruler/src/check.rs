@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_matches_promtool() {
+    fn rule_check_output_matches_promtool() {
         let check = |text: &str| {
             check_rule_file_text("f", "f", Ok(text.to_owned()), true, false, &ParseOptions::default())
         };

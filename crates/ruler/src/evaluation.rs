@@ -142,15 +142,15 @@ pub enum Step {
     /// Templates need the results of these queries. The caller runs them at the evaluation time and
     /// evaluates the rule again.
     NeedsQueries(BTreeSet<String>),
-    /// The evaluation is complete.
+    /// The rule evaluation is complete and has this outcome.
     Done(Outcome),
 }
 
 /// The effects of an evaluation.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The new state of the rule. Its `series` are still the old ones; they change when the samples
-    /// are stored.
+    /// The new state of the rule. Its list of written series is still that of the previous
+    /// evaluation, and is updated only when the samples are stored.
     pub state: RuleState,
     /// The samples that the rule evaluation produced, to be written to storage.
     pub samples: Vec<(Labels, SampleValue)>,
@@ -178,13 +178,13 @@ pub fn evaluate_rule(
 ) -> Step {
     let timestamp = timing.eval_time - group.query_offset;
     let (state, samples, alerts_to_send) = match &rule.kind {
-        RuleKind::Recording => match recorded_samples(rule, result, group.limit) {
+        RuleKind::Recording => match build_recording_rule_samples(rule, result, group.limit) {
             Ok(samples) => (state.clone(), samples, Vec::new()),
             Err(error) => return failed_rule_evaluation_result(state.clone(), timestamp, error),
         },
         RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
             let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
-            let new_alerts = alerts_from_result(rule, annotations, result, timing, template_env, &functions);
+            let new_alerts = build_pending_alerts_from_query_result(rule, annotations, result, timing, template_env, &functions);
             let missing_queries = functions.into_unresolved_template_queries();
             if !missing_queries.is_empty() {
                 return Step::NeedsQueries(missing_queries);
@@ -220,7 +220,7 @@ pub fn evaluate_rule(
 
 /// Returns the outcome of a global rule whose query has failed. Its active alerts are resent,
 /// marked as not confirmed by this evaluation.
-pub(crate) fn outcome_for_failed_query(
+pub(crate) fn global_rule_outcome_after_failed_query(
     group: &Group,
     rule: &Rule,
     mut state: RuleState,
@@ -255,7 +255,7 @@ fn failed_rule_evaluation_result(state: RuleState, timestamp: i64, error: String
     })
 }
 
-fn recorded_samples(
+fn build_recording_rule_samples(
     rule: &Rule,
     result: &[Sample],
     limit: usize,
@@ -277,7 +277,7 @@ fn recorded_samples(
 }
 
 /// Builds a new pending alert for each sample of `result`, and expands its labels and annotations.
-fn alerts_from_result(
+fn build_pending_alerts_from_query_result(
     rule: &Rule,
     annotations: &[(String, TemplateText)],
     result: &[Sample],

@@ -4,8 +4,8 @@ use model::Matcher;
 use promql::ParseOptions;
 
 use super::*;
-use crate::restore::{GroupState, alerts_for_state_matchers, restore_for_state};
-use crate::templates::metric_text;
+use crate::restore::{GroupState, alerts_for_state_matchers, restore_pending_alert_start_times};
+use crate::templates::format_series_as_promql;
 use crate::{Defaults, SampleValue};
 
 /// A group with a single rule, together with the rule's state and template environment.
@@ -15,7 +15,7 @@ struct Fixture {
     template_env: TemplateEnvironment,
 }
 
-fn single_rule_group(rule: &str, limit: usize) -> Group {
+fn build_group_with_one_rule(rule: &str, limit: usize) -> Group {
     let text = format!("groups:\n- name: g\n  interval: 1m\n  limit: {limit}\n  rules:\n  - {{{rule}}}\n");
     let file = crate::parse_rule_file(&text, false, &ParseOptions::default()).unwrap();
     let defaults = Defaults { interval: 60_000, query_offset: 0 };
@@ -29,7 +29,7 @@ fn parse_labels(text: &str) -> Labels {
 impl Fixture {
     fn new(rule: &str) -> Self {
         let state = RuleState { restored: true, ..RuleState::default() };
-        Self { group: single_rule_group(rule, 0), state, template_env: TemplateEnvironment::default() }
+        Self { group: build_group_with_one_rule(rule, 0), state, template_env: TemplateEnvironment::default() }
     }
 
     fn evaluate_rule_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
@@ -62,10 +62,10 @@ impl Fixture {
         let outcome = self.evaluate_rule_at_minute(minute, result);
         let mut out = String::new();
         for (labels, value) in &outcome.samples {
-            let _ = write!(out, "{}={} ", metric_text(labels), value.float_or_zero());
+            let _ = write!(out, "{}={} ", format_series_as_promql(labels), value.float_or_zero());
         }
         for labels in &outcome.stale_series {
-            let _ = write!(out, "-{} ", metric_text(labels));
+            let _ = write!(out, "-{} ", format_series_as_promql(labels));
         }
         for alert in &outcome.alerts_to_send {
             let _ = write!(out, "> {}..{} ", alert.starts_at / 60_000, alert.ends_at / 60_000);
@@ -160,7 +160,7 @@ fn keep_firing_for_keeps_an_alert_firing_through_short_gaps() {
 }
 
 #[test]
-fn exceeding_the_limit_clears_all_alerts() {
+fn exceeding_the_rule_group_alert_limit_clears_all_alerts() {
     let mut fixture = Fixture::new("alert: A, expr: up");
     fixture.evaluate_rule_and_format_outcome(1, &[("{i=\"1\"}", 1.0)]);
     fixture.group.limit = 1;
@@ -179,7 +179,7 @@ fn longer_for_duration_makes_a_firing_alert_pending_again() {
     fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
     fixture.evaluate_rule_and_format_outcome(2, &[("up", 1.0)]);
 
-    let old = std::mem::replace(&mut fixture.group, single_rule_group("alert: A, expr: up > 0, for: 5m", 0));
+    let old = std::mem::replace(&mut fixture.group, build_group_with_one_rule("alert: A, expr: up > 0, for: 5m", 0));
     let before = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
     fixture.state = before.carry_rule_state_over_reload(&old, &fixture.group).rules.remove(0);
     fixture.evaluate_rule_and_format_outcome(3, &[("up", 1.0)]);
@@ -192,7 +192,7 @@ fn longer_for_duration_makes_a_firing_alert_pending_again() {
 fn series_of_a_removed_rule_are_queued_for_staleness_markers() {
     let mut fixture = Fixture::new("record: r, expr: up");
     fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
-    let new = single_rule_group("record: s, expr: up", 0);
+    let new = build_group_with_one_rule("record: s, expr: up", 0);
     let state = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
     let state = state.carry_rule_state_over_reload(&fixture.group, &new);
     assert_eq!(state.removed_rule_series.into_iter().collect::<Vec<_>>(), [parse_labels("r")]);
@@ -200,7 +200,7 @@ fn series_of_a_removed_rule_are_queued_for_staleness_markers() {
 }
 
 #[test]
-fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
+fn alert_pending_time_is_restored_after_a_restart_excluding_the_downtime() {
     const MINUTE: i64 = 60_000;
     let grace = 10 * MINUTE;
     let check = |for_duration: &str, down_at: i64, active_since: i64, now: i64, expected: i64| {
@@ -220,7 +220,7 @@ fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
 
         let last = parse_labels(r#"ALERTS_FOR_STATE{alertname="A",i="1",s="p",t="1"}"#);
         let last_samples = [(last, down_at * MINUTE, (active_since * 60) as f64)];
-        restore_for_state(&fixture.group.rules[0], &mut fixture.state, now * MINUTE, grace, &last_samples);
+        restore_pending_alert_start_times(&fixture.group.rules[0], &mut fixture.state, now * MINUTE, grace, &last_samples);
         assert!(fixture.state.restored);
         assert_eq!(fixture.state.alerts.values().next().unwrap().active_at, expected * MINUTE);
     };
@@ -230,9 +230,10 @@ fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
     // An alert that was already firing before the restart keeps its start time.
     check("30m", 140, 100, 150, 100);
     check("5m", 140, 100, 150, 100);
-    // Only 5 minutes of `for` were left, so the alert waits for the longer grace period.
+    // Only 5 minutes of `for` were left, so the alert stays pending for the 10-minute grace period
+    // instead.
     check("30m", 125, 100, 130, 110);
     // If `for` is shorter than the grace period, the alert's pending time restarts from zero.
     check("5m", 102, 100, 130, 130);
-    assert!(alerts_for_state_matchers(&single_rule_group("record: a, expr: up", 0).rules[0]).is_none());
+    assert!(alerts_for_state_matchers(&build_group_with_one_rule("record: a, expr: up", 0).rules[0]).is_none());
 }

@@ -78,12 +78,12 @@ impl RuleSpec {
 /// Reads a rule or test file as text. Like go-yaml, this accepts UTF-16 with a byte-order mark.
 pub fn read_rule_file_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+    model::text::decode_utf8_or_utf16_text(&bytes).map(String::from).map_err(|error| error.to_string())
 }
 
 /// Returns a warning if the file has content that Prometheus and [`parse_rule_file`] ignore.
 pub(crate) fn ignored_content_warning(text: &str) -> Option<String> {
-    yaml::first_document_text(text)
+    yaml::first_yaml_document_text(text)
         .1
         .map(|line| format!("line {line}: another document begins; only the first one is read"))
 }
@@ -91,7 +91,7 @@ pub(crate) fn ignored_content_warning(text: &str) -> Option<String> {
 /// Parses and validates a rule file. Fails with all errors, in order. With `lenient`, unknown
 /// fields are ignored.
 pub fn parse_rule_file(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
-    let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_as_go_yaml_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(lenient);
     let file = decode_rule_file(&mut decoder, &root);
     let mut errors = decoder.into_errors();
@@ -103,7 +103,7 @@ pub fn parse_rule_file(text: &str, lenient: bool, options: &ParseOptions) -> Res
 
 /// Parses and validates a single group, as in Mimir's API. Unknown fields are ignored.
 pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
-    let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_as_go_yaml_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(true);
     let group = decode_rule_group(&mut decoder, &root);
     let errors = decoder.into_errors();
@@ -120,7 +120,7 @@ pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec,
 }
 
 /// go-yaml v3 skips a null in a list of groups or rules, such as a `-` whose content is commented out.
-fn is_not_null(node: &&Node) -> bool {
+fn is_non_null_yaml_node(node: &&Node) -> bool {
     node.kind != Kind::Null
 }
 
@@ -133,7 +133,7 @@ fn decode_rule_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
                 let groups = decoder.list_items(value, "[]rulefmt.RuleGroup");
                 file.groups = groups
                     .iter()
-                    .filter(is_not_null)
+                    .filter(is_non_null_yaml_node)
                     .map(|group| decode_rule_group(decoder, group))
                     .collect();
             }
@@ -158,7 +158,7 @@ fn decode_rule_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
             "rules" => {
                 let rules = decoder.list_items(value, "[]rulefmt.Rule");
                 group.rules =
-                    rules.iter().filter(is_not_null).map(|rule| decode_rule_spec(decoder, rule)).collect();
+                    rules.iter().filter(is_non_null_yaml_node).map(|rule| decode_rule_spec(decoder, rule)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -210,8 +210,8 @@ fn validate_rule_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
             let format_position = |(line, column): FilePosition| format!("{line}:{column}: ");
             for (positions, message) in validate_rule(rule, options) {
                 let positions: String = positions.into_iter().map(format_position).collect();
-                let group = golang::quote(&group.name);
-                let name = golang::quote(rule.name());
+                let group = golang::quote_go_string(&group.name);
+                let name = golang::quote_go_string(rule.name());
                 errors.push(format!("{positions}group {group}, rule {}, {name}: {message}", index + 1));
             }
         }
@@ -271,7 +271,7 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
         for (kind, texts) in [("label", &rule.labels), ("annotation", &rule.annotations)] {
             for (name, text) in texts {
                 if let Err(error) = templates::TemplateText::new(&rule.alert, text) {
-                    errors.push((vec![rule_position], format!("{kind} {}: {error}", golang::quote(name))));
+                    errors.push((vec![rule_position], format!("{kind} {}: {error}", golang::quote_go_string(name))));
                 }
             }
         }
@@ -283,7 +283,7 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
 mod tests {
     use super::*;
 
-    fn errors_from_parsing(text: &str) -> Vec<String> {
+    fn rule_file_parse_errors(text: &str) -> Vec<String> {
         parse_rule_file(text, false, &ParseOptions::default()).unwrap_err()
     }
 
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn content_after_the_first_document_is_reported() {
+    fn rule_file_content_after_the_first_yaml_document_causes_a_warning() {
         let text = " groups: []\ngroups: [{name: ignored}]\n";
         let report =
             crate::check_rule_file_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn all_fields_are_parsed() {
+    fn all_rule_file_fields_are_parsed() {
         let text = r#"
 groups:
 - name: g
@@ -340,8 +340,8 @@ groups:
     }
 
     #[test]
-    fn error_messages_match_promtool() {
-        let check = |text: &str, expected: &[&str]| assert_eq!(errors_from_parsing(text), expected, "{text}");
+    fn rule_file_error_messages_match_promtool() {
+        let check = |text: &str, expected: &[&str]| assert_eq!(rule_file_parse_errors(text), expected, "{text}");
         check(
             "groups: x",
             &["yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup"],
@@ -357,7 +357,7 @@ groups:
         check("groups:\n- name: a\n  interval: 5x\n", &["3:13: unknown unit \"x\" in duration \"5x\""]);
 
         let rule = |rule: &str| {
-            errors_from_parsing(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|")
+            rule_file_parse_errors(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|")
         };
         assert_eq!(
             rule("{record: a, expr: 'sum(', for: 1m}"),

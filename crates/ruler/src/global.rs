@@ -19,7 +19,7 @@ mod simulation;
 mod sources;
 
 pub use self::outages::Outages;
-pub(crate) use self::records::complete_evaluation_marker_key;
+pub(crate) use self::records::key_of_all_regions_evaluated_marker;
 pub use self::region_coverage::{Coverage, Evidence};
 pub(crate) use self::schedule::ScheduledRule;
 pub(crate) use self::sources::GlobalRecordingRules;

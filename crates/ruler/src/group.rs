@@ -19,7 +19,7 @@ use crate::evaluation::{AlertState, EvaluationTime, Outcome, RuleState, Step, ev
 use crate::global::{Coverage, GlobalRecordingRules, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{
-    GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_for_state,
+    GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_pending_alert_start_times,
 };
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
@@ -78,7 +78,7 @@ pub(crate) struct Shared {
     pub(crate) alerts: Arc<dyn AlertSink>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) coordination: Arc<dyn CoordinationStore>,
-    /// The current assignment of groups to nodes, as read from the coordination store.
+    /// The current assignment of rule groups to nodes, as read from the coordination store.
     pub(crate) roster: watch::Sender<RulerMembership>,
     pub(crate) metrics: Metrics,
     pub(crate) template_env: RwLock<Arc<TemplateEnvironment>>,
@@ -123,8 +123,8 @@ pub(crate) struct RunningGroup {
     /// The state of each rule. Each has its own lock, so that the rules of a batch do not block
     /// each other.
     pub(crate) rules: Vec<Mutex<(RuleState, EvaluationReport)>>,
-    /// The group's state without that of its rules, the start of its last evaluation in ms, and the
-    /// duration of that evaluation.
+    /// A tuple of the rule group's own state (excluding that of its rules), the start time of its
+    /// last evaluation in ms, and the duration of that evaluation.
     pub(crate) group_state: Mutex<(GroupState, i64, Duration)>,
     /// The latest evaluation time that the state of the rules reflects, even if only in part.
     pub(crate) evaluated_at: AtomicI64,
@@ -157,8 +157,9 @@ impl RunningGroup {
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
         let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
         let slash = if tenant.is_empty() { "" } else { "/" };
-        // The metrics of a rule group created through the API are labelled with `group.source`,
-        // which differs from the group's namespace only if a rule file has the same name.
+        // The `rule_group` metric label of a group created through the ruler API uses
+        // `group.source`. That equals the group's API namespace, unless a rule file has the same
+        // name.
         let file = if group.is_from_api { &group.source } else { &group.file };
         let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
 
@@ -237,8 +238,8 @@ impl RunningGroup {
 
         for batch in batches {
             if shared.shutdown.is_cancelled() {
-                // The evaluation stays incomplete. Another node completes it, or this one after a
-                // restart.
+                // On shutdown, the rule group's evaluation is left incomplete. Another node
+                // completes it, or this one after a restart.
                 return;
             }
 
@@ -400,8 +401,8 @@ impl RunningGroup {
         }
     }
 
-    /// Deletes the records of a removed group and marks its series stale. Waits first, because
-    /// another node may continue the group.
+    /// Deletes the stored state of a rule group that a reload removed, and marks its series stale.
+    /// Waits first, because another node may still have the group and take it over.
     pub(crate) async fn clean_up_removed_group(&self) {
         let wait = Duration::from_millis(2 * self.group.interval.unsigned_abs());
         let removed_at = self.shared.clock.now_ms();
@@ -411,8 +412,9 @@ impl RunningGroup {
         let mut takeover_watch = self.shared.roster.subscribe();
 
         let taken_over = async {
-            // Waits until the group assignment shows that this node no longer owns the group, and
-            // then until another node owns it. Both waits fail only on shutdown.
+            // Waits until the assignment of rule groups to nodes shows that this node no longer
+            // owns the rule group, and then until another node owns it. Both waits fail only on
+            // shutdown.
             drop(takeover_watch.wait_for(|roster| !roster.is_owned_by(id, local_peer)).await);
             drop(takeover_watch.wait_for(|roster| roster.rule_group_has_owner(id)).await);
         };
@@ -423,14 +425,15 @@ impl RunningGroup {
         }
 
         if self.shared.roster.borrow().rule_group_has_owner(id) {
-            // Another node still has the group and continues it.
+            // Another node still has this rule group in its configuration, so hand the group over
+            // to it.
             tokio::select! {
                 () = self.hand_over_rule_group() => {}
                 () = self.shared.shutdown.cancelled() => return,
             }
-            // The group's new owner may simply not have reloaded its rules yet. Once it does, it
-            // has no state from which to mark the group's series stale, so this node waits and does
-            // so itself.
+            // The rule group's new owner may simply not have reloaded its rules yet. Once it does,
+            // it drops the group too, but has no state from which to mark the group's series stale.
+            // This node therefore waits for that and marks them itself.
             tokio::select! {
                 _ = roster.wait_for(|roster| !roster.rule_group_has_owner(id)) => {}
                 () = tokio::time::sleep(wait) => return,
@@ -439,7 +442,7 @@ impl RunningGroup {
         }
 
         self.delete_evaluation_progress().await;
-        self.delete_backfill_state().await;
+        self.delete_slo_backfill_state().await;
         self.delete_keep_firing_records().await;
         self.delete_firing_alerts().await;
 
@@ -471,8 +474,8 @@ impl RunningGroup {
         };
         let result = self.retry_until_deadline(due.retry_until, first_result, read).await?;
 
-        // If the query was retried, an ingestion outage may have covered the evaluation time, and
-        // its samples may not have arrived yet.
+        // A query that needed retries suggests an outage. If ingestion was down at the evaluation
+        // time, the samples for that time may not have arrived yet, so the result is rejected.
         if attempts.into_inner() > 1 && self.is_in_ingestion_outage(due.eval_time).await {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
@@ -541,7 +544,7 @@ impl RunningGroup {
                     }
                 }
             }
-            restore_for_state(rule, &mut rule_state.lock().0, now, settings.grace_period, &last_samples);
+            restore_pending_alert_start_times(rule, &mut rule_state.lock().0, now, settings.grace_period, &last_samples);
         }
     }
 

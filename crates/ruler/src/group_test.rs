@@ -9,7 +9,7 @@ use super::*;
 use crate::evaluation::OutgoingAlert;
 use crate::restore::LastSample;
 use crate::sample::SampleValue;
-use crate::templates::metric_text;
+use crate::templates::format_series_as_promql;
 use crate::{Defaults, Manager, Peer};
 
 type ScriptedResult = Result<Vec<(&'static str, f64)>, Failure>;
@@ -111,7 +111,7 @@ impl CoordinationStore for EmptyCoordinationStore {
     }
 }
 
-fn evaluation_due_at(eval_time: i64) -> DueEvaluation {
+fn rule_group_evaluation_due_at(eval_time: i64) -> DueEvaluation {
     DueEvaluation { eval_time, retry_until: eval_time + 60_000, is_resumed: false, claimed_at: Duration::MAX }
 }
 
@@ -141,7 +141,7 @@ fn new_rule_manager_fixture() -> Fixture {
     Fixture { queries, sink, alerts, clock, manager }
 }
 
-fn parse_groups(rules: &str) -> Vec<Group> {
+fn parse_test_rule_groups(rules: &str) -> Vec<Group> {
     let file = crate::parse_rule_file(
         &format!("groups:\n- name: g\n  rules:\n{rules}"),
         false,
@@ -154,7 +154,7 @@ fn parse_groups(rules: &str) -> Vec<Group> {
 
 impl Fixture {
     fn running_group(&self, rules: &str) -> RunningGroup {
-        let group = parse_groups(rules).remove(0);
+        let group = parse_test_rule_groups(rules).remove(0);
         let state = GroupState::new(&group, true);
         RunningGroup::new(group, state, &self.manager.shared_state_for_tests())
     }
@@ -162,24 +162,24 @@ impl Fixture {
     fn take_written_samples(&self) -> Vec<String> {
         let batches = self.sink.take_batches();
         let floats = batches.iter().flat_map(RecordingSink::float_samples);
-        floats.map(|(labels, at, value)| format!("{}={value}@{}", metric_text(&labels), at / 1000)).collect()
+        floats.map(|(labels, at, value)| format!("{}={value}@{}", format_series_as_promql(&labels), at / 1000)).collect()
     }
 }
 
 #[tokio::test]
-async fn results_are_written_at_the_evaluation_time_minus_the_query_offset() {
+async fn recording_rule_results_are_written_at_the_evaluation_time_minus_the_query_offset() {
     let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
 
-    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990"]);
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=1@990"#]);
 
     fixture.queries.results.lock().push_back(Ok(vec![]));
-    group.evaluate_group(evaluation_due_at(1_060_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=NaN@1050"#]);
 
-    group.evaluate_group(evaluation_due_at(1_120_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_120_000), &mut []).await;
     assert_eq!(group.to_rules_api_view().rules[0].health, Health::Ok);
     assert_eq!(group.snapshot_state().last_eval_time, Some(1_120_000));
 }
@@ -196,10 +196,10 @@ async fn alerts_carry_external_labels_and_template_query_results() {
     let group = fixture.running_group(rule);
     fixture.queries.results.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
 
-    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990", "load@1000"]);
     let alert = fixture.alerts.0.lock().pop().unwrap();
-    assert_eq!(metric_text(&alert.labels), r#"{alertname="A", i="1", region="eu"}"#);
+    assert_eq!(format_series_as_promql(&alert.labels), r#"{alertname="A", i="1", region="eu"}"#);
     assert_eq!(alert.annotations.get("a"), Some("7.5"));
     assert_eq!(fixture.take_written_samples().len(), 2);
 }
@@ -217,62 +217,62 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
             r#"{alertname="A", exported_exported_tenant="c", exported_tenant="b", tenant="a"}"#,
         ),
     ] {
-        let group = parse_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
+        let group = parse_test_rule_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
         let group = group.with_tenant(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
         fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
 
         RunningGroup::new(group, state, &fixture.manager.shared_state_for_tests())
-            .evaluate_group(evaluation_due_at(1_000_000), &mut [])
+            .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
             .await;
-        assert_eq!(metric_text(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
+        assert_eq!(format_series_as_promql(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
     }
 }
 
 #[tokio::test]
-async fn query_with_unavailable_data_is_retried_until_the_deadline() {
+async fn rule_query_with_unavailable_data_is_retried_until_the_deadline() {
     let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
     let unavailable = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
 
     fixture.queries.results.lock().extend([unavailable(), unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), ["r=1@990"]);
 
     // After the evaluation's deadline, the query is not retried.
     fixture.clock.advance(Duration::from_secs(60));
     fixture.queries.results.lock().extend([unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
+    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), Vec::<String>::new());
     let rule = group.to_rules_api_view().rules.remove(0);
     assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
 }
 
 #[tokio::test]
-async fn reload_keeps_unchanged_groups_and_marks_removed_rules_stale() {
+async fn reload_keeps_unchanged_rule_groups_and_marks_series_of_removed_rules_stale() {
     let fixture = new_rule_manager_fixture();
     let rules = "  - {record: r, expr: up}\n";
-    fixture.manager.replace_running_rule_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    fixture.manager.replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default()).await;
     assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
 
     let before = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
-    fixture.manager.replace_running_rule_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    fixture.manager.replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default()).await;
     assert!(
         Arc::ptr_eq(&before, &fixture.manager.running_groups_for_tests()[0]),
         "an unchanged group keeps running"
     );
 
-    before.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
+    before.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
     fixture
         .manager
         .replace_running_rule_groups(
-            parse_groups("  - {record: s, expr: up}\n"),
+            parse_test_rule_groups("  - {record: s, expr: up}\n"),
             TemplateEnvironment::default(),
         )
         .await;
     let after = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture.take_written_samples();
-    after.evaluate_group(evaluation_due_at(1_060_000), &mut []).await;
+    after.evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
 
     fixture.manager.replace_running_rule_groups(Vec::new(), TemplateEnvironment::default()).await;

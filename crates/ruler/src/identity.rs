@@ -57,7 +57,8 @@ impl RuleFile {
         Self { spelling: path.to_string_lossy().into_owned(), paths }
     }
 
-    /// Describes rules that do not come from a file, under a title that is the same on every node.
+    /// Creates the identity of rule groups that do not come from a file. `title` takes the place of
+    /// the path, and is the same on every node.
     pub fn without_file_on_disk(title: &str) -> Self {
         Self { spelling: title.to_owned(), paths: vec![title.to_owned()] }
     }

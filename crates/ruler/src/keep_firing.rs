@@ -21,14 +21,14 @@ use crate::wire;
 /// store. Unwritten records are retried after the next evaluation.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn keep_firing_key_prefix(group: &Group) -> String {
+fn keep_firing_alerts_key_prefix(group: &Group) -> String {
     format!("kept/{:032x}/", group.id_hash())
 }
 
-/// Returns the index and the key prefix, under `prefix`, of each rule for which `has_records` is
-/// true. Rules are identified as on a reload: by name and labels, and by their order where several
-/// are alike.
-pub(crate) fn key_prefixes_by_rule(
+/// For each rule that satisfies `has_records`, returns its index in the group and the coordination
+/// store key prefix of its alert records, which starts with `prefix`. Rules are identified as on a
+/// reload: by name and labels, and by their order where several are alike.
+pub(crate) fn alert_record_key_prefix_per_rule(
     group: &Group,
     prefix: &str,
     has_records: fn(&Rule) -> bool,
@@ -49,7 +49,7 @@ impl RunningGroup {
     pub(crate) fn read_keep_firing_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
         for (index, prefix) in
-            key_prefixes_by_rule(&self.group, &keep_firing_key_prefix(&self.group), |rule| {
+            alert_record_key_prefix_per_rule(&self.group, &keep_firing_alerts_key_prefix(&self.group), |rule| {
                 rule.keep_firing_for() > 0
             })
         {
@@ -58,7 +58,7 @@ impl RunningGroup {
                 Vec::new()
             });
 
-            let views = records.iter().filter_map(|(_, value)| wire::decode::<AlertView>(value));
+            let views = records.iter().filter_map(|(_, value)| wire::decode_versioned_rule_status::<AlertView>(value));
             for view in views.filter(|view| view.keep_firing_since <= Some(last_eval_time)) {
                 let AlertView { labels, annotations, state, active_at, keep_firing_since, value } = view;
                 let fired_at = Some(
@@ -88,7 +88,7 @@ impl RunningGroup {
     pub(crate) async fn record_keep_firing_alerts(&self) {
         let mut records = BTreeMap::new();
         for (index, prefix) in
-            key_prefixes_by_rule(&self.group, &keep_firing_key_prefix(&self.group), |rule| {
+            alert_record_key_prefix_per_rule(&self.group, &keep_firing_alerts_key_prefix(&self.group), |rule| {
                 rule.keep_firing_for() > 0
             })
         {
@@ -96,22 +96,22 @@ impl RunningGroup {
             for (labels, alert) in &rule.0.alerts {
                 if alert.state == AlertState::Firing && alert.keep_firing_since.is_some() {
                     let key = format!("{prefix}{:032x}", labels.hash128());
-                    records.insert(key, wire::encode(&AlertView::from_alert(labels, alert)));
+                    records.insert(key, wire::encode_versioned_rule_status(&AlertView::from_alert(labels, alert)));
                 }
             }
         }
-        self.replace_coordination_records(&keep_firing_key_prefix(&self.group), records, <[u8]>::eq).await;
+        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), records, <[u8]>::eq).await;
     }
 
     /// Deletes the `keep_firing_for` records of a removed group.
     pub(crate) async fn delete_keep_firing_records(&self) {
-        self.replace_coordination_records(&keep_firing_key_prefix(&self.group), BTreeMap::new(), <[u8]>::eq)
+        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), BTreeMap::new(), <[u8]>::eq)
             .await;
     }
 
-    /// Replaces the records under `prefix` with `records`. A record that `is_same` considers equal
-    /// to the stored one is not written.
-    pub(crate) async fn replace_coordination_records(
+    /// Replaces the alert records under the key `prefix` in the coordination store with `records`.
+    /// A record that `is_same` considers equal to the stored one is not written.
+    pub(crate) async fn replace_stored_alert_records(
         &self,
         prefix: &str,
         mut records: BTreeMap<String, Vec<u8>>,

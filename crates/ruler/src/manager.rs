@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Progress, RulerMembership, encode_node_groups, rule_group_progress_key};
-use crate::global::{GlobalRecordingRules, complete_evaluation_marker_key};
+use crate::assignment::{Progress, RulerMembership, encode_loaded_rule_groups_of_node, rule_group_progress_key};
+use crate::global::{GlobalRecordingRules, key_of_all_regions_evaluated_marker};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
@@ -47,10 +47,11 @@ pub struct LoadError(
 
 type GroupTask = (Arc<RunningGroup>, JoinHandle<()>);
 
-/// Resolves when the replacement of a changed group has started.
+/// A signal that completes when the new version of a rule group that a reload changed has started
+/// running.
 type StartSignal = tokio::sync::oneshot::Receiver<()>;
 
-/// Groups with their tasks, by [`Group::id`].
+/// The running rule groups with their evaluation tasks, by [`Group::id`].
 type Groups = BTreeMap<(String, String, String), GroupTask>;
 
 /// Runs the rule groups of a node. Must be used inside a tokio runtime.
@@ -59,8 +60,8 @@ pub struct Manager {
     groups: Mutex<Groups>,
     /// Serializes reloads. The value is whether a configuration has been applied before.
     apply_lock: tokio::sync::Mutex<bool>,
-    /// The encoded list of loaded groups that this node publishes to its peers, or `None` before
-    /// the first configuration.
+    /// The encoded list of loaded rule groups that this node publishes to its peers, or `None`
+    /// until a configuration has been applied.
     published_groups: watch::Sender<Option<Vec<u8>>>,
 }
 
@@ -147,7 +148,7 @@ impl Manager {
             tracing::warn!("{warning}");
         }
 
-        let (removed, replacements) = self.swap_groups(groups, *has_applied_before);
+        let (removed, replacements) = self.swap_running_rule_groups(groups, *has_applied_before);
         let _ = tokio::time::timeout(REPLACE_GRACE, join_all(replacements)).await;
         *has_applied_before = true;
 
@@ -162,9 +163,10 @@ impl Manager {
         }
     }
 
-    /// Makes `groups` the running groups in one step, so that readers never see a partial list.
-    /// Returns the removed groups, and a signal for the start of each replacement.
-    fn swap_groups(&self, groups: Vec<Group>, has_applied_before: bool) -> (Groups, Vec<StartSignal>) {
+    /// Makes `groups` the running rule groups in one step, so that readers never see a partial
+    /// list. Returns the removed groups, and for each changed group a signal that its new version
+    /// has started.
+    fn swap_running_rule_groups(&self, groups: Vec<Group>, has_applied_before: bool) -> (Groups, Vec<StartSignal>) {
         let mut running = self.groups.lock();
         let mut previous = std::mem::take(&mut *running);
         let mut replacements = Vec::new();
@@ -175,13 +177,13 @@ impl Manager {
             let task = match previous.remove(&id) {
                 Some(old) if old.0.group == group => old,
                 Some(old) => {
-                    let (task, has_started) = self.replace_group(old, group);
+                    let (task, has_started) = self.restart_changed_rule_group(old, group);
                     replacements.push(has_started);
                     task
                 }
                 None => {
-                    // Only the groups of the first configuration have state from before a restart
-                    // to restore.
+                    // Only the rule groups loaded at startup have alert state from before a restart
+                    // to restore; groups that a later reload adds have none.
                     let state = GroupState::new(&group, has_applied_before);
                     self.start_group(group, state)
                 }
@@ -190,7 +192,7 @@ impl Manager {
         }
 
         let ids = running.values().map(|(group, _)| group.group.id_hash());
-        let (_, encoded) = encode_node_groups(self.shared.coordination.local_peer().node, ids);
+        let (_, encoded) = encode_loaded_rule_groups_of_node(self.shared.coordination.local_peer().node, ids);
         self.published_groups.send_replace(Some(encoded));
         (previous, replacements)
     }
@@ -209,7 +211,7 @@ impl Manager {
 
     /// Replaces a running group. The current evaluation of the old group finishes first, so that
     /// nothing is evaluated twice.
-    fn replace_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
+    fn restart_changed_rule_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
         old.stop.cancel();
         let state = old.snapshot_state().carry_rule_state_over_reload(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
@@ -234,7 +236,7 @@ impl Manager {
 
     /// Returns whether some node has completed an evaluation of `group` for a time at or after
     /// `since` (ms).
-    pub fn has_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
+    pub fn was_rule_group_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
         let progress = self.shared.coordination.get(&rule_group_progress_key(group.id_hash()))?;
         let progress = progress.as_deref().and_then(Progress::decode);
         Ok(progress.is_some_and(|progress| {
@@ -242,11 +244,11 @@ impl Manager {
         }))
     }
 
-    /// Returns whether the alerting rules of a global group are up to date and have read all their
-    /// regions.
-    pub fn is_global_group_complete(&self, group: &Group) -> Result<bool, Failure> {
-        let is_recent = self.has_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
-        Ok(is_recent && self.shared.coordination.get(&complete_evaluation_marker_key(group))?.is_some())
+    /// Returns whether a global (multi-region) rule group was evaluated recently, and its alerting
+    /// rules could read the data of all their regions.
+    pub fn has_global_rule_group_read_all_regions(&self, group: &Group) -> Result<bool, Failure> {
+        let is_recent = self.was_rule_group_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
+        Ok(is_recent && self.shared.coordination.get(&key_of_all_regions_evaluated_marker(group))?.is_some())
     }
 
     fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
@@ -264,7 +266,7 @@ impl Manager {
     pub fn encode_owned_group_views(&self) -> Vec<u8> {
         let running = self.running_groups();
         let owned = running.iter().filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
-        wire::encode(&owned.map(|group| group.to_rules_api_view()).collect::<Vec<_>>())
+        wire::encode_versioned_rule_status(&owned.map(|group| group.to_rules_api_view()).collect::<Vec<_>>())
     }
 
     /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its
@@ -279,7 +281,7 @@ impl Manager {
             let timeout_error =
                 |_| Err(Failure::unavailable(format!("no response within {PEER_TIMEOUT:?}"), PEER_TIMEOUT));
             let groups =
-                response.unwrap_or_else(timeout_error).map(|bytes| wire::decode::<Vec<GroupView>>(&bytes));
+                response.unwrap_or_else(timeout_error).map(|bytes| wire::decode_versioned_rule_status::<Vec<GroupView>>(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
                 Ok(None) => Err("the response has an unsupported version".to_owned()),
@@ -290,8 +292,8 @@ impl Manager {
         let mut views = BTreeMap::new();
         let mut warnings = Vec::new();
         let responses = join_all(responses).await;
-        // Groups are merged by the hash of their ID (`token`), because nodes may spell the same
-        // file path differently.
+        // The nodes' lists of rule groups are deduplicated by the hash of the group ID (`token`)
+        // rather than by file and name, because nodes may spell the same file path differently.
         let mut add = |group: GroupView| views.insert(group.token.clone(), group);
         self.local_group_views().into_iter().for_each(|group| drop(add(group)));
         for response in responses {
@@ -365,8 +367,8 @@ async fn run_group_assignment_sync(
             Err(_) => {}
         }
 
-        // Debounces updates of the group assignment, because changes in the coordination store come
-        // in bursts.
+        // Wait briefly before reassigning rule groups to nodes, because changes in the coordination
+        // store come in bursts.
         tokio::time::sleep(Duration::from_millis(50)).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
@@ -379,7 +381,7 @@ async fn run_group_assignment_sync(
 
 async fn sync_group_assignment(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
     if let Some(own_groups) = own_groups {
-        let key = encode_node_groups(shared.coordination.local_peer().node, std::iter::empty()).0;
+        let key = encode_loaded_rule_groups_of_node(shared.coordination.local_peer().node, std::iter::empty()).0;
         let stored = shared.coordination.get(&key)?;
         if stored.as_ref() != Some(&own_groups) {
             shared.coordination.compare_and_set(key, stored, Some(own_groups)).await?;

@@ -170,7 +170,7 @@ impl Metrics {
         metrics
     }
 
-    /// Removes all metrics of a group.
+    /// Removes all Prometheus metrics about one rule group.
     pub(crate) fn remove_group_metrics(&self, label: &GroupLabel) {
         for family in [
             &self.evaluations,

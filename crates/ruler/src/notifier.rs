@@ -16,7 +16,7 @@ use discovery::TargetGroup;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use http_client::{OutboundRequest, RequestClient, Secret};
-use model::relabel::relabel;
+use model::relabel::apply_relabel_rules;
 use model::seam::Clock;
 use model::{Labels, LabelsBuilder, LogLimit};
 use parking_lot::Mutex;
@@ -152,7 +152,7 @@ fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (V
             labels.set("__address__", target);
 
             let Ok(before) = labels.build() else { continue };
-            if !relabel(&config.relabel, &mut labels) {
+            if !apply_relabel_rules(&config.relabel, &mut labels) {
                 dropped.push(redact_url(&url_from_labels(&before)));
                 continue;
             }
@@ -176,7 +176,7 @@ fn relabel_alert(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labe
         return Some(labels.clone());
     }
     let mut builder = LabelsBuilder::from_labels(labels);
-    relabel(rules, &mut builder).then(|| builder.build().ok()).flatten()
+    apply_relabel_rules(rules, &mut builder).then(|| builder.build().ok()).flatten()
 }
 
 fn format_timestamp(ms: i64) -> String {
@@ -228,7 +228,7 @@ impl Alertmanagers {
             }
 
             let stop = CancellationToken::new();
-            let groups = discovery.subscribe_to_targets(&config.discovery, stop.clone());
+            let groups = discovery.subscribe_to_discovered_targets(&config.discovery, stop.clone());
             let set = Arc::new(RunningSet { config, client, discovered: Mutex::default(), stop });
             self.tasks.spawn(Arc::clone(self).watch_discovered_alertmanagers(Arc::clone(&set), groups));
             sets.push(set);
@@ -520,7 +520,7 @@ mod tests {
 
     use super::*;
 
-    fn relabel_rule(source: &str, regex: &str, action: &str, target: &str, replacement: &str) -> Rule {
+    fn build_relabel_rule(source: &str, regex: &str, action: &str, target: &str, replacement: &str) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -540,8 +540,8 @@ mod tests {
             path_prefix: "/am/../x/".into(),
             timeout: Duration::from_secs(1),
             relabel: vec![
-                relabel_rule("__address__", "old.*", "drop", "", ""),
-                relabel_rule("dc", "(.+)", "replace", PATH_LABEL, "/$1/api/v2/alerts"),
+                build_relabel_rule("__address__", "old.*", "drop", "", ""),
+                build_relabel_rule("dc", "(.+)", "replace", PATH_LABEL, "/$1/api/v2/alerts"),
             ],
             alert_relabel: Vec::new(),
             discovery: Vec::new(),
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_bounded_by_count_and_bytes() {
+    fn alertmanager_requests_are_bounded_by_alert_count_and_bytes() {
         let length = |sizes: &[usize]| {
             alerts_fitting_in_request(
                 &sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(),
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_always_have_milliseconds() {
+    fn formatted_alert_timestamps_always_have_milliseconds() {
         assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(format_timestamp(1_050), "1970-01-01T00:00:01.050Z");
     }

@@ -20,8 +20,8 @@ use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;
 
-/// The timestamp, and the bit mask of the regions that could not be read, which all samples of one
-/// write of rule output share.
+/// The properties that all samples in one write of rule results share: their timestamp, and a bit
+/// mask of the regions whose data the rule could not read.
 #[derive(Clone, Copy)]
 pub(crate) struct SampleMetadata {
     timestamp: i64,
@@ -68,8 +68,8 @@ impl RunningGroup {
             match outcome {
                 Err(error) => output.error = error,
                 Ok(outcome) => {
-                    // The results of global rules are applied one rule at a time, so a single mask
-                    // of missing regions is enough.
+                    // Multi-region rules are written one at a time, so the mask of unreadable
+                    // regions is never overwritten by that of another such rule.
                     missing_regions = outcome.state.coverage.missing_region_mask();
                     self.rules[index].lock().0 = outcome.state;
                     alerts.extend(
@@ -95,8 +95,9 @@ impl RunningGroup {
             self.write_rule_samples(&mut outputs, metadata, due.is_resumed).await;
             self.mark_missing_series_stale(&mut outputs, metadata).await;
         };
-        // Waits for both the alerts to be sent and the samples to be stored before the evaluation
-        // counts as complete, because an alert's resolution is detected only once.
+        // The rule evaluation is complete only once its alerts are sent and its samples are stored:
+        // a later evaluation would not detect an alert's resolution again, so that notification
+        // would be lost.
         futures::join!(sent, written);
 
         let mut count = 0;
@@ -119,7 +120,7 @@ impl RunningGroup {
             alert.labels = tenant.with_tenant_label(&alert.labels);
         }
         // Global alerts get no external labels, because every region must send the same alert.
-        if model::scope::is_global(&alert.labels) {
+        if model::scope::has_global_rule_scope_label(&alert.labels) {
             return alert;
         }
 
@@ -167,8 +168,8 @@ impl RunningGroup {
             };
             match outcome {
                 Ok(rejected) => {
-                    // Series that have ended stay in the rule's state until their staleness markers
-                    // are stored.
+                    // Series that the rule no longer produces stay in its list of written series
+                    // until their staleness markers are stored.
                     let series = output.samples.iter().map(|(labels, _)| labels).chain(&output.stale_series);
                     self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
                     output.error = rejected.unwrap_or_default();

@@ -15,8 +15,9 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of checks without a quorum after which the alert fires. This is longer than an
 /// election.
 const FIRE_AFTER_CHECKS: u32 = 20;
-/// Replaces [`FIRE_AFTER_CHECKS`] in a process that has never seen a quorum, because the nodes of a
-/// cluster do not all start at once.
+/// The number of checks without a quorum after which the alert fires in a process that has never
+/// seen a quorum. It is higher than [`FIRE_AFTER_CHECKS`], because the nodes of a cluster do not
+/// all start at once.
 const STARTUP_FIRE_AFTER_CHECKS: u32 = 120;
 /// The number of consecutive checks with a quorum that end an outage.
 const RECOVER_AFTER_CHECKS: u32 = 6;

@@ -33,8 +33,8 @@ pub fn alerts_for_state_matchers(rule: &Rule) -> Option<Vec<Matcher>> {
 }
 
 /// Restores the `active_at` of pending alerts from before a restart. The downtime does not count
-/// towards `for`.
-pub fn restore_for_state(
+/// towards the rule's `for` duration.
+pub fn restore_pending_alert_start_times(
     rule: &Rule,
     state: &mut RuleState,
     now_ms: i64,
@@ -54,9 +54,10 @@ pub fn restore_for_state(
         let active_since = *seconds as i64 * 1000;
         let remaining = for_duration - (down_at - active_since);
         alert.active_at = match remaining {
-            // The alert was already firing, and fires again at once.
+            // The alert was already firing before the restart, and fires again at once.
             ..=0 => active_since,
-            // `for` is shorter than the grace period, so the alert starts its wait again.
+            // The rule's `for` duration is shorter than the grace period, so the alert is not
+            // restored and its pending period starts again.
             _ if *for_duration < grace_period => continue,
             _ if remaining < grace_period => now_ms + grace_period - for_duration,
             _ => active_since + (now_ms - down_at),

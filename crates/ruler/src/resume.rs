@@ -1,4 +1,5 @@
-//! Resumes a group where another node, or an earlier run of this node, stopped.
+//! Resumes the evaluation of a rule group where another node, or an earlier run of this node,
+//! stopped.
 //!
 //! A rule's state follows from its output: `ALERTS` and `ALERTS_FOR_STATE` contain the active
 //! alerts and their start times. Repeating the last evaluation without effects yields the rest:
@@ -21,8 +22,9 @@ use crate::sample::{Sample, SampleValue};
 use crate::scope::RuleScope;
 use crate::view::Health;
 
-/// The minimum time for which a resuming node retries reading a group's alerts, in ms. The shards
-/// may have lost their leader along with the previous owner.
+/// The minimum time in ms for which a node that takes over a rule group retries reading its stored
+/// alerts. Retries are needed because the group's previous node may also have led the shards, which
+/// must first elect a new leader.
 const RESUME_TIMEOUT: i64 = 30_000;
 
 impl RunningGroup {
@@ -32,7 +34,8 @@ impl RunningGroup {
         let group = &self.group;
         let shared = &self.shared;
         if group.aggregation.is_some() {
-            // A stream aggregation resumes from its own checkpoint instead.
+            // A stream aggregation has no rule state to restore here: it resumes from the progress
+            // that it saves itself.
             return;
         }
         #[cfg(feature = "seeded_bugs")]
@@ -47,12 +50,12 @@ impl RunningGroup {
         let now = shared.clock.now_ms();
         let retry_until = now + group.interval;
         let (alert_samples, unread_eval_time) = match self
-            .read_alert_samples(last_eval_time, retry_until.max(now + RESUME_TIMEOUT))
+            .read_last_samples_of_alerts_series(last_eval_time, retry_until.max(now + RESUME_TIMEOUT))
             .await
         {
             Ok(samples) => (samples, None),
-            // The rule group is being stopped. If a reload replaces it, the new group reads the
-            // alerts.
+            // Give up restoring the alerts, because the rule group is being stopped. If a reload
+            // replaces it, the new group restores them.
             Err(_) if self.stop.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(group = %group.name, %error, "failed to read the group's alerts; retrying before each evaluation");
@@ -88,8 +91,8 @@ impl RunningGroup {
             ..GroupState::default()
         });
 
-        // Show the same rule health and last evaluation as the node that evaluated the group
-        // before.
+        // Restore each rule's health and last evaluation, so that the rules API shows the same as
+        // before this node took the group over.
         for (rule, report) in self.rules.iter().zip(reports) {
             rule.lock().1 = report;
         }
@@ -121,12 +124,13 @@ impl RunningGroup {
             let first_outcome =
                 self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
 
-            let lost = alerts_owned_by_rule(group, rule, alert_samples).filter(|labels| {
+            let lost = stored_alerts_produced_only_by_rule(group, rule, alert_samples).filter(|labels| {
                 !is_alert_reproduced_by_reevaluation(labels, &stored_state, &first_outcome.state)
             });
             let original_len = result.len();
-            // Add NaN placeholder samples for the stored alerts that the re-evaluation did not
-            // produce, so that the next evaluation resolves them and marks their series stale.
+            // Some alerts in `ALERTS_FOR_STATE` were active although repeating the last evaluation
+            // did not produce them. Keep them active with NaN placeholder samples, so that the next
+            // evaluation resolves them and marks their series stale.
             result.extend(lost.map(|labels| Sample { labels, value: SampleValue::Float(f64::NAN) }));
             if result.len() == original_len {
                 Ok(first_outcome)
@@ -171,14 +175,14 @@ impl RunningGroup {
     pub(crate) async fn retry_restoring_firing_alerts(&self) {
         let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
         // A read error is not logged again here; it was logged when this node took the group over.
-        let Ok(alert_samples) = self.read_alert_samples(last_eval_time, 0).await else { return };
+        let Ok(alert_samples) = self.read_last_samples_of_alerts_series(last_eval_time, 0).await else { return };
         self.group_state.lock().0.unread_eval_time = None;
 
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let mut stored_alerts =
                 rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples).alerts;
             let current_alerts = &mut state.lock().0.alerts;
-            for labels in alerts_owned_by_rule(&self.group, rule, &alert_samples) {
+            for labels in stored_alerts_produced_only_by_rule(&self.group, rule, &alert_samples) {
                 let is_new =
                     current_alerts.get(&labels).is_none_or(|alert| alert.state == AlertState::Pending);
                 if let Some(alert) =
@@ -192,7 +196,7 @@ impl RunningGroup {
 
     /// Reads the last samples of the group's alert series up to `last_eval_time`. Retries until
     /// `deadline` (ms).
-    async fn read_alert_samples(
+    async fn read_last_samples_of_alerts_series(
         &self,
         last_eval_time: i64,
         deadline: i64,
@@ -225,7 +229,7 @@ fn alert_series_matchers(group: &Group) -> Option<Vec<Matcher>> {
 }
 
 /// Returns whether `rule` can produce an alert with `labels`.
-fn may_produce_alert(rule: &Rule, labels: &Labels) -> bool {
+fn can_rule_produce_alert_labels(rule: &Rule, labels: &Labels) -> bool {
     let mut static_labels =
         rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
     rule.is_alerting()
@@ -235,20 +239,20 @@ fn may_produce_alert(rule: &Rule, labels: &Labels) -> bool {
 
 /// Returns the alerts in `alert_samples` that certainly belong to `rule`: they were written at an
 /// evaluation time of this group, and no other rule of the group can produce them.
-pub(crate) fn alerts_owned_by_rule(
+pub(crate) fn stored_alerts_produced_only_by_rule(
     group: &Group,
     rule: &Rule,
     alert_samples: &[LastSample],
 ) -> impl Iterator<Item = Labels> {
     let is_own = move |labels: &Labels, eval_time: i64| {
         group.eval_time_at_or_before(eval_time) == eval_time
-            && group.rules.iter().all(|other| may_produce_alert(other, labels) == std::ptr::eq(other, rule))
+            && group.rules.iter().all(|other| can_rule_produce_alert_labels(other, labels) == std::ptr::eq(other, rule))
     };
     alert_samples
         .iter()
         .filter(|(labels, _, since)| labels.metric_name() == "ALERTS_FOR_STATE" && since.is_finite())
         .filter(move |(labels, at, _)| {
-            may_produce_alert(rule, labels) && is_own(labels, at + group.query_offset)
+            can_rule_produce_alert_labels(rule, labels) && is_own(labels, at + group.query_offset)
         })
         .map(|(labels, ..)| labels.without_label(METRIC_NAME))
 }
@@ -280,7 +284,7 @@ pub(crate) fn rule_state_from_alert_series(
         return state;
     }
 
-    let of_rule = |labels: &Labels| may_produce_alert(rule, labels);
+    let of_rule = |labels: &Labels| can_rule_produce_alert_labels(rule, labels);
     let mut firing: BTreeMap<Labels, i64> = BTreeMap::new();
     for (labels, at, value) in alert_samples {
         if labels.get("alertstate") == Some(AlertState::Firing.as_str()) && !is_stale(*value) {
@@ -318,8 +322,8 @@ pub(crate) fn rule_state_from_alert_series(
     state
 }
 
-/// Returns the state of a rule after its last evaluation, from the state that was read from storage
-/// and the outcome of repeating that evaluation.
+/// Reconstructs the state that a rule had after its last evaluation, from the alerts that were read
+/// from storage and the outcome of repeating that evaluation.
 fn merge_stored_and_reevaluated_rule_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
     let mut state = outcome.state;
     // Drops the alerts that repeating the evaluation did not produce, which belong to another rule
@@ -338,7 +342,8 @@ fn merge_stored_and_reevaluated_rule_state(stored_state: &RuleState, outcome: Ou
     state.series = Arc::new(series.filter(|series| !is_foreign(series)).collect());
 
     for alert in state.alerts.values_mut() {
-        // The last send may not have reached the Alertmanager, so the alert is sent again.
+        // The restored alert's last send may not have reached the Alertmanager, so make it due to
+        // be sent again.
         alert.last_sent_at = None;
     }
     state

@@ -203,7 +203,7 @@ impl Group {
             let rules: Result<Vec<Rule>, String> =
                 spec.rules.iter().map(|rule| Rule::new(spec, rule, options)).collect();
             let rules =
-                rules.map_err(|error| format!("{file}: group {}: {error}", golang::quote(&spec.name)))?;
+                rules.map_err(|error| format!("{file}: group {}: {error}", golang::quote_go_string(&spec.name)))?;
 
             Ok(Self {
                 tenant: TenantId::anonymous(),
@@ -215,7 +215,7 @@ impl Group {
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
-                batches: batching::plan_concurrent_batches(&rules),
+                batches: batching::split_rules_into_concurrent_batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
                 slo: None,
@@ -328,7 +328,7 @@ mod tests {
         assert_ne!(groups[1].eval_time_at_or_before(0), groups[0].eval_time_at_or_before(0));
     }
 
-    fn hash_text(text: &str) -> u128 {
+    fn hash_text_as_group_label(text: &str) -> u128 {
         Labels::empty().with_label("group", text).hash128()
     }
 
@@ -342,9 +342,9 @@ mod tests {
         let mut group = Group::from_rule_file("f", &file, defaults, &options).unwrap().remove(0);
 
         let expected = r#"("f", "g", 60000, 5, 3, [("r", "up", ["a"], None, ["b"]), ("A", "up", [], Some((1000, 2000, ["c"])), ["d"])])"#;
-        assert_eq!(group.content_digest(), hash_text(expected));
+        assert_eq!(group.content_digest(), hash_text_as_group_label(expected));
         group.scope = RuleScope::Partial;
-        assert_eq!(group.content_digest(), hash_text(&format!("{expected}partial")));
+        assert_eq!(group.content_digest(), hash_text_as_group_label(&format!("{expected}partial")));
     }
 
     #[test]
@@ -366,7 +366,7 @@ mod tests {
                 usize::MAX
             );
             let digest = aggregation.to_rule_group(&TenantId::anonymous()).unwrap().content_digest();
-            assert_eq!(digest, hash_text(&format!("{group}{settle} 7")));
+            assert_eq!(digest, hash_text_as_group_label(&format!("{group}{settle} 7")));
         }
     }
 }

@@ -11,20 +11,21 @@ use crate::rule::Group;
 /// The maximum number of missed evaluations that are caught up after a takeover. The same limit
 /// applies to evaluations that become due during the catch-up.
 const MAX_CATCH_UP_EVALS: i64 = 40;
-/// By how many intervals a group may lag before evaluations are skipped, so that an occasional slow
-/// evaluation leaves no gap.
+/// By how many evaluation intervals a rule group may lag before evaluations are skipped. Allowing
+/// some lag keeps an occasional slow evaluation from leaving a gap.
 const MAX_LAG_INTERVALS: i64 = 2;
-/// The longest outage of all nodes after which the state of rules is still valid, in ms. Queries
-/// look back equally far.
+/// The longest outage of all nodes after which the state of rules is still valid, in ms. It equals
+/// the default PromQL lookback delta.
 const SHORT_OUTAGE: i64 = 5 * 60_000;
 /// The timeout for recording that an evaluation is complete.
 const PROGRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Other nodes may take over the groups of a node that is unreachable for longer than this.
+/// Other nodes may take over the rule groups of a node that is unreachable for longer than this.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(2);
 /// An evaluation that starts more than this many ms after its evaluation time counts as a catch-up
 /// evaluation.
 const CATCH_UP_THRESHOLD: i64 = 1_000;
-/// The interval for polling the progress of a group while it is handed over between nodes.
+/// The interval for polling the evaluation progress of a rule group while it is handed over between
+/// nodes.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The position in a group's schedule at which a node starts evaluating the group.
@@ -42,9 +43,10 @@ struct StartPoint {
 /// coordination store.
 enum Claim {
     Acquired,
-    /// Another node has taken the group over, or this node is shutting down.
+    /// Another node has taken the rule group over, or this node is shutting down.
     Lost,
-    /// The claim could not be written to the coordination store in time.
+    /// The node's claim on the rule evaluation could not be written to the coordination store in
+    /// time.
     TimedOut,
     /// Ingestion was unavailable at the evaluation time.
     InOutage,
@@ -149,9 +151,10 @@ impl RunningGroup {
                 return Some(fresh_start);
             }
 
-            // Prefer the alert state in memory, which evaluating the current rules again might not
-            // reproduce. That state exists after a reload that precedes this node's first
-            // evaluation, or when the node that took the group over completed no evaluation.
+            // If this node still has the rule group's alert state in memory, use it, because
+            // rebuilding it by evaluating the current rules again might give a different state. It
+            // does after a reload that precedes its first evaluation, or if another node took the
+            // group over but completed no evaluation.
             let has_state = self.last_eval_time() == Some(last_eval_time);
             if !has_state || !progress.is_claimed_by(local_peer) {
                 tracing::info!(group = %group.name, file = %group.file, slot = first_missed, "resuming the rule group on this node");
@@ -162,8 +165,8 @@ impl RunningGroup {
 
             if !had_live_peer {
                 if !has_state {
-                    // No node was live during the missed evaluations, so their input data may be
-                    // missing too.
+                    // Skip the missed rule evaluations instead of running them late: no node was
+                    // live at those times, so their input samples may be missing too.
                     self.postpone_pending_alerts(first_future_time - first_missed);
                     self.count_missed_evaluations((first_future_time - first_missed) / group.interval);
                 }
@@ -173,8 +176,9 @@ impl RunningGroup {
         }
     }
 
-    /// Returns the start point for catching up: `first_missed`, or a later time if too many
-    /// evaluations were missed. Counts the skipped evaluations as missed.
+    /// Returns the evaluation time from which a rule group makes up missed evaluations:
+    /// `first_missed`, or a later time if too many were missed. Counts the skipped evaluations as
+    /// missed.
     fn plan_evaluation_catch_up(
         &self,
         first_missed: i64,
@@ -254,9 +258,10 @@ impl RunningGroup {
             }
 
             let next = eval_time + interval;
-            // While missed evaluations are being made up, those that become due meanwhile are run
-            // too. Otherwise, allow a small lag so that an occasional slow evaluation leaves no
-            // gap.
+            // Choose by how many intervals the rule group may lag before evaluations are skipped.
+            // While it makes up missed evaluations, allow a large lag, so that those that become
+            // due meanwhile also run. Otherwise allow a small one, so that an occasional slow
+            // evaluation leaves no gap.
             let max_lag = if next < first_future_time + MAX_CATCH_UP_EVALS * interval {
                 MAX_CATCH_UP_EVALS
             } else {
@@ -316,8 +321,8 @@ impl RunningGroup {
         loop {
             let result = tokio::select! {
                 result = self.compare_and_set_evaluation_progress(*progress, Some(claim)) => result,
-                // If the claim was committed despite the shutdown, the rule group's next owner
-                // completes the evaluation.
+                // This node's claim on the evaluation may still be committed after the shutdown.
+                // The rule group's next owner then completes the evaluation.
                 () = shared.shutdown.cancelled() => return Claim::Lost,
             };
 
@@ -390,15 +395,15 @@ impl RunningGroup {
         .await
         {
             Ok(Ok(true)) => Some(done),
-            // Whether the completion was recorded is unknown until this node claims the next
-            // evaluation.
+            // The write that marks the evaluation as complete may or may not have been committed.
+            // This node finds out when it claims the next evaluation.
             _ => claimed,
         }
     }
 
-    /// Releases this node's claim on an unfinished evaluation, so that the rule group's new owner
-    /// does not wait for it. Returns once that owner has taken over, because this node's last
-    /// writes may become visible late.
+    /// Releases this node's claim on an unfinished rule evaluation, so that the rule group's new
+    /// owner does not wait for it. Keeps checking until that owner has taken over, because a claim
+    /// that this node wrote earlier may become visible late.
     pub(crate) async fn hand_over_rule_group(&self) {
         let id = self.group.id_hash();
         let local_peer = self.shared.coordination.local_peer();

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::assignment::Peer;
-use crate::templates::metric_text;
+use crate::templates::format_series_as_promql;
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
@@ -140,7 +140,7 @@ impl SampleSink for World {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut report = WriteReport::default();
         for (labels, at, value) in RecordingSink::float_samples(&batch) {
-            let text = metric_text(&labels);
+            let text = format_series_as_promql(&labels);
             let times = self
                 .write_counts
                 .lock()
@@ -426,7 +426,8 @@ async fn group_handover_succeeds_when_progress_writes_get_no_response() {
     let rules = format!("groups:\n{rules}");
 
     for (suffix, is_committed) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
-        // The first node either keeps some of the rule groups or gives up all of them.
+        // Test both handovers: the first node keeps some of the rule groups, or gives up all of
+        // them.
         for keeps_groups in [true, false] {
             let world = World::new();
             let mut nodes = vec![world.start_node(0, 1, &rules).await];
@@ -563,7 +564,7 @@ async fn reload_just_after_a_start_still_resolves_alerts() {
     sleep(SECOND * 20).await;
     let node = world.start_node(0, 2, RULES).await;
 
-    // The node has resumed the alert, but has not run an evaluation yet.
+    // The restarted node has restored the alert's state, but has not evaluated the rule yet.
     sleep(Duration::from_millis(100)).await;
     assert_eq!(nodes_evaluating_rule_groups(std::slice::from_ref(&node)), [0]);
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::scope::{GLOBAL, REGION_LABEL, SCOPE_LABEL, SOURCE_REGION_LABEL, is_global};
+use model::scope::{GLOBAL, REGION_LABEL, SCOPE_LABEL, SOURCE_REGION_LABEL, has_global_rule_scope_label};
 use model::{Labels, METRIC_NAME, Matcher};
 
 use crate::{Group, Rule, TemplateText};
@@ -61,7 +61,7 @@ impl Rule {
             Some(region) if self.is_global => {
                 labels.without_label(REGION_LABEL).with_label(SOURCE_REGION_LABEL, region)
             }
-            _ if is_global(labels) => labels.without_label(SCOPE_LABEL),
+            _ if has_global_rule_scope_label(labels) => labels.without_label(SCOPE_LABEL),
             _ => labels.clone(),
         }
     }
@@ -118,7 +118,7 @@ mod tests {
             Vec::from_iter(&recorded),
             [("__name__", "r"), ("__scope__", "global"), ("source_region", "ap")]
         );
-        assert!(!is_global(
+        assert!(!has_global_rule_scope_label(
             &group_with_one_recording_rule("c.yml", "r", RuleScope::Local).rules[0]
                 .recording_rule_output_labels(&recorded)
                 .unwrap()

@@ -245,7 +245,7 @@ impl Functions for TemplateFunctions<'_> {
 
     fn call_function(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String> {
         let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
-        let number = || humanize::to_float(arguments.first().unwrap_or(&Value::Nil));
+        let number = || humanize::template_value_to_float(arguments.first().unwrap_or(&Value::Nil));
         let label = |sample: &Value, name: &str| -> String {
             let labels = sample.get_struct_field("Labels").and_then(Value::as_map_entries);
             labels.and_then(|labels| labels.get(name)).and_then(Value::as_text).unwrap_or_default().to_owned()
@@ -268,16 +268,16 @@ impl Functions for TemplateFunctions<'_> {
             "args" => {
                 let named =
                     arguments.iter().enumerate().map(|(index, value)| (format!("arg{index}"), value.clone()));
-                Value::any_map(named.collect())
+                Value::new_untyped_map(named.collect())
             }
             "reReplaceAll" => {
-                regexp::replace_all(&self.cached_regex(text(0), budget)?, text(2), text(1)).into()
+                regexp::replace_all_regex_matches(&self.cached_regex(text(0), budget)?, text(2), text(1)).into()
             }
             "match" => Value::Bool(self.cached_regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "title" => golang::to_title_case(text(0), false).into(),
-            "toUpper" => golang::to_upper(text(0)).into(),
-            "toLower" => golang::to_lower(text(0)).into(),
+            "toUpper" => golang::uppercase_like_go(text(0)).into(),
+            "toLower" => golang::lowercase_like_go(text(0)).into(),
             "graphLink" => link(0).into(),
             "tableLink" => link(1).into(),
             "urlQueryEscape" => golang::query_escape(text(0)).into(),
@@ -287,8 +287,8 @@ impl Functions for TemplateFunctions<'_> {
                 Value::new_list(&RESULT, items)
             }
             "stripPort" => split_host_port(text(0)).map_or(text(0), |(host, _)| host).into(),
-            "stripDomain" => strip_domain(text(0)).into(),
-            "humanize" => humanize::humanize(number()?).into(),
+            "stripDomain" => strip_domain_from_host(text(0)).into(),
+            "humanize" => humanize::humanize_with_si_prefix(number()?).into(),
             "humanize1024" => humanize::humanize_1024(number()?).into(),
             "humanizeDuration" => humanize::humanize_duration(number()?).into(),
             "humanizePercentage" => humanize::humanize_percentage(number()?).into(),
@@ -309,24 +309,24 @@ impl Functions for TemplateFunctions<'_> {
 }
 
 /// Formats a label set as Prometheus prints it: `{__name__="up", job="a"}`.
-pub(crate) fn labels_text(labels: &Labels) -> String {
+pub(crate) fn format_label_set(labels: &Labels) -> String {
     let is_legacy_name = |name: &str| {
         let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         name.chars().all(word) && !name.starts_with(|c: char| c.is_ascii_digit())
     };
     let pair = |(name, value): (&str, &str)| {
-        let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote(name) };
-        format!("{name}={}", golang::quote(value))
+        let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote_go_string(name) };
+        format!("{name}={}", golang::quote_go_string(value))
     };
     format!("{{{}}}", labels.iter().map(pair).collect::<Vec<_>>().join(", "))
 }
 
 /// Formats a series in the usual PromQL notation: `up{job="a"}`.
 #[cfg(test)]
-pub(crate) fn metric_text(labels: &Labels) -> String {
+pub(crate) fn format_series_as_promql(labels: &Labels) -> String {
     let name = labels.get("__name__").unwrap_or_default();
     let rest = Labels::from_pairs(labels.iter().filter(|(name, _)| *name != "__name__")).unwrap_or_default();
-    if rest.is_empty() { name.to_owned() } else { format!("{name}{}", labels_text(&rest)) }
+    if rest.is_empty() { name.to_owned() } else { format!("{name}{}", format_label_set(&rest)) }
 }
 
 /// Splits `host:port` or `[host]:port`, like Go's `net.SplitHostPort`. Returns `None` for anything
@@ -339,7 +339,7 @@ fn split_host_port(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(host, port)| !port.contains([':', '[', ']']) && !host.contains(['[', ']']))
 }
 
-fn strip_domain(text: &str) -> String {
+fn strip_domain_from_host(text: &str) -> String {
     let (host, port) = split_host_port(text).unwrap_or((text, ""));
     let address = host.split('%').next().unwrap_or_default();
     if address.parse::<std::net::IpAddr>().is_ok() {
@@ -357,30 +357,30 @@ fn strip_domain(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn up_sample(instance: &str, value: f64) -> Sample {
+    fn example_up_metric_sample(instance: &str, value: f64) -> Sample {
         let labels = Labels::from_pairs([("__name__", "up"), ("instance", instance), ("job", "a")]).unwrap();
         Sample { labels, value: SampleValue::Float(value) }
     }
 
-    fn expand_template(text: &str) -> String {
+    fn expand_test_alert_template(text: &str) -> String {
         let template_env = TemplateEnvironment {
             external_url: "http://prom.example/sub".into(),
             external_labels: Labels::from_pairs([("region", "eu")]).unwrap(),
             format_histogram: None,
         };
         let query_results = TemplateQueryResults::from([
-            ("up".to_owned(), Ok(vec![up_sample("b:1", 1.0), up_sample("a:1", 0.5)])),
+            ("up".to_owned(), Ok(vec![example_up_metric_sample("b:1", 1.0), example_up_metric_sample("a:1", 0.5)])),
             ("none".to_owned(), Ok(vec![])),
             ("bad(".to_owned(), Err("parse error".to_owned())),
         ]);
         let functions = TemplateFunctions::new(1_500_000, &template_env, &query_results);
         TemplateText::new("A", text)
             .unwrap()
-            .expand_for_alert(&template_env.template_data(&up_sample("x.y:9", 1234.5)), &functions)
+            .expand_for_alert(&template_env.template_data(&example_up_metric_sample("x.y:9", 1234.5)), &functions)
     }
 
     #[test]
-    fn all_documented_functions_and_variables_work() {
+    fn all_documented_alert_template_functions_and_variables_work() {
         for (text, expected) in [
             ("plain }}", "plain }}"),
             (
@@ -421,32 +421,32 @@ mod tests {
             ),
             (r#"{{ define "t" }}{{ .arg0 }}-{{ .arg1 }}{{ end }}{{ template "t" (args 1 "b") }}"#, "1-b"),
         ] {
-            assert_eq!(expand_template(text), expected, "{text}");
+            assert_eq!(expand_test_alert_template(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn expansion_errors_appear_in_the_expanded_text() {
+    fn alert_template_errors_appear_in_the_expanded_text() {
         assert_eq!(
-            expand_template("{{ gt $value 1 }}"),
+            expand_test_alert_template("{{ gt $value 1 }}"),
             "<error expanding template: error executing template __alert_A: template: __alert_A:1:115: executing \"__alert_A\" \
              at <gt $value 1>: error calling gt: incompatible types for comparison: float64 and int>"
         );
         assert!(
-            expand_template(r#"{{ query "none" | first }}"#)
+            expand_test_alert_template(r#"{{ query "none" | first }}"#)
                 .contains("first() called on vector with no elements")
         );
         assert!(
-            expand_template("{{ call .Value }}")
+            expand_test_alert_template("{{ call .Value }}")
                 .contains("error calling call: non-function .Value of type float64")
         );
-        assert!(expand_template(r#"{{ query "bad(" }}"#).contains("parse error"));
-        assert!(expand_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
-        assert!(expand_template(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
+        assert!(expand_test_alert_template(r#"{{ query "bad(" }}"#).contains("parse error"));
+        assert!(expand_test_alert_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
+        assert!(expand_test_alert_template(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
     }
 
     #[test]
-    fn a_histogram_value_has_fields() {
+    fn alert_template_exposes_count_and_sum_of_a_histogram_value() {
         let environment =
             TemplateEnvironment { format_histogram: Some(|_| "{shown}".into()), ..Default::default() };
         let histogram = Histogram { count: 4.0, sum: 2500.0, ..Histogram::default() };
@@ -460,11 +460,11 @@ mod tests {
     }
 
     #[test]
-    fn queries_without_a_result_are_reported_as_missing() {
+    fn template_queries_without_a_cached_result_are_reported_as_unresolved() {
         let template_env = TemplateEnvironment::default();
         let query_results = TemplateQueryResults::new();
         let functions = TemplateFunctions::new(0, &template_env, &query_results);
-        let data = template_env.template_data(&up_sample("a", 1.0));
+        let data = template_env.template_data(&example_up_metric_sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
             TemplateText::new("A", text).unwrap().expand_for_alert(&data, &functions);
         }

@@ -46,7 +46,7 @@ impl RecordedWindows {
                 for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
                     let tenant_windows = next.0.entry(group.tenant.clone()).or_default();
                     let longest = tenant_windows.entry(rule.name.clone()).or_default();
-                    *longest = windows.undercount_ms_after_gap(&group.tenant, &rule.tree).max(*longest);
+                    *longest = windows.undercount_duration_after_sample_gap(&group.tenant, &rule.tree).max(*longest);
                 }
             }
             windows = next;
@@ -58,15 +58,15 @@ impl RecordedWindows {
     /// wrongly.
     pub fn alert_warm_up_after_gap(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
         WarmUp {
-            false_resolution: self.undercount_ms_after_gap(tenant, &rule.tree),
-            false_firing: self.false_firing_ms_after_gap(tenant, &rule.tree),
+            false_resolution: self.undercount_duration_after_sample_gap(tenant, &rule.tree),
+            false_firing: self.false_firing_duration_after_sample_gap(tenant, &rule.tree),
         }
     }
 
     /// Returns how long after a gap in the samples the value of `expr` is too low, in ms.
-    fn undercount_ms_after_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+    fn undercount_duration_after_sample_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let children: Vec<i64> =
-            expr.children().into_iter().map(|child| self.undercount_ms_after_gap(tenant, child)).collect();
+            expr.children().into_iter().map(|child| self.undercount_duration_after_sample_gap(tenant, child)).collect();
         let longest = children.iter().copied().max().unwrap_or(0);
         let recorded = |name: &str| self.0.get(tenant).and_then(|windows| windows.get(name)).copied();
 
@@ -84,7 +84,7 @@ impl RecordedWindows {
 
     /// Returns how long after a gap `expr` may fire wrongly, in ms: the longest time for which the
     /// smaller side of one of its comparisons is too low.
-    fn false_firing_ms_after_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+    fn false_firing_duration_after_sample_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let operands = match &expr.kind {
             ExprKind::Binary(binary) => match binary.op {
                 BinaryOp::Lt | BinaryOp::Le => Some((&binary.lhs, &binary.rhs)),
@@ -93,16 +93,16 @@ impl RecordedWindows {
             },
             _ => None,
         };
-        // If both sides of a comparison have the same window, they are too low by the same factor
-        // and the result is unaffected.
+        // If both sides of a comparison accumulate over equally long ranges, a gap in the samples
+        // lowers them by the same factor, and the result is unaffected.
         let own_window = operands.map_or(0, |(low, high)| {
-            let window = self.undercount_ms_after_gap(tenant, low);
-            if window > self.undercount_ms_after_gap(tenant, high) { window } else { 0 }
+            let window = self.undercount_duration_after_sample_gap(tenant, low);
+            if window > self.undercount_duration_after_sample_gap(tenant, high) { window } else { 0 }
         });
 
         expr.children()
             .into_iter()
-            .map(|child| self.false_firing_ms_after_gap(tenant, child))
+            .map(|child| self.false_firing_duration_after_sample_gap(tenant, child))
             .fold(own_window, i64::max)
     }
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_values_that_accumulate_over_a_window_need_to_warm_up() {
+    fn only_alert_expressions_that_accumulate_over_a_range_are_unreliable_after_a_sample_gap() {
         let tenant = TenantId::anonymous();
         let recorded = [("job:errors:rate1h".to_owned(), 3_600_000)];
         let windows = RecordedWindows([(tenant.clone(), recorded.into())].into());
@@ -138,8 +138,8 @@ mod tests {
             ("predict_linear(free[6h], 3600) < 0", 0, 0),
         ] {
             let expr = promql::parse(query, &promql::ParseOptions::default()).unwrap();
-            assert_eq!(windows.undercount_ms_after_gap(&tenant, &expr), false_resolution, "{query}");
-            assert_eq!(windows.false_firing_ms_after_gap(&tenant, &expr), false_firing, "{query}");
+            assert_eq!(windows.undercount_duration_after_sample_gap(&tenant, &expr), false_resolution, "{query}");
+            assert_eq!(windows.false_firing_duration_after_sample_gap(&tenant, &expr), false_firing, "{query}");
         }
     }
 }

@@ -51,14 +51,14 @@ choices! {
 }
 
 /// Encodes `value`, preceded by the version byte.
-pub(crate) fn encode(value: &impl Wire) -> Vec<u8> {
-    model::wire::encode(VERSION, value)
+pub(crate) fn encode_versioned_rule_status(value: &impl Wire) -> Vec<u8> {
+    model::wire::encode_with_version_byte(VERSION, value)
 }
 
-/// Decodes the output of [`encode`]. Returns `None` if the bytes are corrupt or have another
+/// Decodes the output of [`encode_versioned_rule_status`]. Returns `None` if the bytes are corrupt or have another
 /// version.
-pub(crate) fn decode<T: Wire>(bytes: &[u8]) -> Option<T> {
-    model::wire::decode(VERSION, bytes)
+pub(crate) fn decode_versioned_rule_status<T: Wire>(bytes: &[u8]) -> Option<T> {
+    model::wire::decode_with_version_byte(VERSION, bytes)
 }
 
 #[cfg(test)]
@@ -110,13 +110,13 @@ mod tests {
         };
 
         let groups = vec![group.clone(), group];
-        let bytes = encode(&groups);
-        assert_eq!(decode(&bytes), Some(groups));
+        let bytes = encode_versioned_rule_status(&groups);
+        assert_eq!(decode_versioned_rule_status(&bytes), Some(groups));
 
         for cut in 0..bytes.len() {
-            assert_eq!(decode::<Vec<GroupView>>(&bytes[..cut]), None, "cut at {cut}");
+            assert_eq!(decode_versioned_rule_status::<Vec<GroupView>>(&bytes[..cut]), None, "cut at {cut}");
         }
         // A huge element count is rejected without allocating.
-        assert_eq!(decode::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]), None);
+        assert_eq!(decode_versioned_rule_status::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]), None);
     }
 }

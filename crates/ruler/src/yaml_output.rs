@@ -31,14 +31,14 @@ impl GroupSpec {
         out.write_unquoted("rules", if self.rules.is_empty() { "[]" } else { "" });
         for rule in &self.rules {
             let inner = YamlWriter { out: String::new(), indent: indent + 6 }.render_rule(rule);
-            out.out.push_str(&format_as_list_item(&inner, indent + 4));
+            out.out.push_str(&format_as_yaml_list_item(&inner, indent + 4));
         }
-        format_as_list_item(&out.out, indent)
+        format_as_yaml_list_item(&out.out, indent)
     }
 }
 
 /// Turns lines that are indented by `indent` + 2 spaces into a YAML list item.
-fn format_as_list_item(lines: &str, indent: usize) -> String {
+fn format_as_yaml_list_item(lines: &str, indent: usize) -> String {
     format!("{:indent$}- {}", "", lines.get(indent + 2..).unwrap_or_default())
 }
 

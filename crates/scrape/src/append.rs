@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use formats::buckets::{MAX_SCHEMA, reduce_resolution, reduce_to_bucket_limit, schema_for_growth_factor};
+use formats::buckets::{MAX_SCHEMA, reduce_histogram_resolution, reduce_histogram_to_bucket_limit, histogram_schema_for_growth_factor};
 use formats::negotiate::ExpositionFormat;
 use formats::protobuf::{self, HistogramOptions, Item, ParsedExemplar, Value};
 use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
 use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, decode_series_labels};
-use model::relabel::{NameScheme, relabel};
+use model::relabel::{NameScheme, apply_relabel_rules};
 use model::seam::{BatchSeries, Shared};
 use model::{
     Exemplar, Histogram, Labels, LabelsBuilder, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL,
@@ -109,16 +109,16 @@ pub(crate) struct ScrapeInput<'a> {
     pub(crate) type_and_unit_labels: bool,
 }
 
-/// Parses a scraped body. Begins a scrape in `cache`, unless only the sample values have changed
-/// since the previous scrape. On an error, the sample counts cover the text parsed so far, and no
-/// sample may be stored.
+/// Parses a scraped body into samples. Starts a new scrape in the target's series `cache`, unless
+/// only the sample values have changed since the previous scrape. On an error, the sample counts
+/// cover the text parsed so far, and no sample may be stored.
 pub(crate) fn parse_scrape_into_samples(
     input: &ScrapeInput<'_>,
     job: &JobConfig,
     cache: &mut SeriesCache,
 ) -> (AppendStats, Result<(), AppendError>) {
     if let Some(parsed) =
-        cache.previous_scrape_template().and_then(|parsed| parsed.try_parse_sample_values_only(input))
+        cache.previous_scrape_for_fast_parsing().and_then(|parsed| parsed.try_parse_sample_values_only(input))
     {
         return (parsed, Ok(()));
     }
@@ -129,7 +129,7 @@ pub(crate) fn parse_scrape_into_samples(
     let mut reader = BodyReader {
         job,
         input,
-        max_schema: schema_for_growth_factor(job.native_histogram_min_bucket_factor),
+        max_schema: histogram_schema_for_growth_factor(job.native_histogram_min_bucket_factor),
         cache,
         out,
         series: Vec::with_capacity(capacity),
@@ -168,8 +168,8 @@ struct BodyReader<'a> {
     cache: &'a mut SeriesCache,
     out: AppendStats,
     series: Vec<BatchSeries>,
-    /// The sample lines parsed so far, for building the fast-path template; `None` once a sample
-    /// has a timestamp or an exemplar.
+    /// The sample lines parsed so far, kept so that the next scrape can skip parsing labels if only
+    /// the values change; `None` once a sample has a timestamp or an exemplar.
     lines: Option<SampleLines>,
     builder: LabelsBuilder,
     /// The metric family of the latest metadata; `None` unless type and unit labels are enabled.
@@ -395,7 +395,8 @@ impl BodyReader<'_> {
             None => None,
         };
 
-        // A new series whose sample is rejected is not cached: it needs no staleness marker.
+        // A new series whose sample is rejected is not added to the scrape cache: nothing was
+        // stored for it, so it needs no staleness marker.
         let new_labels = match &labels {
             Some(_) => None,
             None => match self.build_series_labels(sample.series, sample.kind)? {
@@ -468,10 +469,10 @@ impl BodyReader<'_> {
         }
         let Value::Histogram(mut histogram) = value else { return Some(value) };
         let inner = Arc::make_mut(&mut histogram);
-        if limit > 0 && !reduce_to_bucket_limit(inner, limit) {
+        if limit > 0 && !reduce_histogram_to_bucket_limit(inner, limit) {
             return None;
         }
-        reduce_resolution(inner, self.max_schema);
+        reduce_histogram_resolution(inner, self.max_schema);
         Some(Value::Histogram(histogram))
     }
 
@@ -550,7 +551,7 @@ fn add_target_labels_and_relabel(
         builder.set(&renamed, value);
     }
 
-    if !relabel(&job.metric_relabel, &mut builder) {
+    if !apply_relabel_rules(&job.metric_relabel, &mut builder) {
         return Ok(None);
     }
     let labels = builder.build()?;

@@ -52,7 +52,7 @@ struct State {
 }
 
 impl State {
-    fn try_pass_log_rate_limit(&mut self, kind: Option<DropReason>) -> bool {
+    fn should_log_failure_now(&mut self, kind: Option<DropReason>) -> bool {
         let is_due = self.last_logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.last_logged.insert(kind, Instant::now());
@@ -62,7 +62,7 @@ impl State {
 
     fn count_dropped_scrapes(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
         let total = metrics.dropped_scrapes_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
-        if self.try_pass_log_rate_limit(Some(reason)) {
+        if self.should_log_failure_now(Some(reason)) {
             tracing::error!(reason = reason.as_str(), total, %error, "scrapes were dropped without being stored");
         }
     }
@@ -70,14 +70,14 @@ impl State {
 
 /// Stores a scrape of `target`, now or later, and forwards it to remote write. Waits for storage
 /// for at most half of `interval`, so that the next scrape is on time.
-pub(crate) async fn deliver_scrape(
+pub(crate) async fn store_and_forward_scraped_samples(
     shared: &Arc<Shared>,
     target: u64,
     batch: WriteBatch,
     interval: Duration,
 ) -> Delivery {
     let forward = shared.options.forward.as_ref().map(|sink| (sink, batch.clone()));
-    let delivery = match enqueue_scrape(shared, target, batch) {
+    let delivery = match enqueue_scrape_for_storage(shared, target, batch) {
         Err(delivery) => delivery,
         Ok(outcome) => {
             let shutdown_timeout = async {
@@ -106,7 +106,7 @@ pub(crate) async fn deliver_scrape(
 
 /// Queues a scrape. Returns a receiver for the result of the first write attempt if that starts
 /// immediately; otherwise returns the buffered or dropped status as `Err`.
-fn enqueue_scrape(
+fn enqueue_scrape_for_storage(
     shared: &Arc<Shared>,
     target: u64,
     batch: WriteBatch,
@@ -114,7 +114,7 @@ fn enqueue_scrape(
     let mut state = shared.buffer.0.lock();
     let previous = state.queues.get(&target).and_then(VecDeque::back).map(|(previous, _)| previous);
     let is_first = previous.is_none();
-    let bytes = batch_memory_size(&batch, previous);
+    let bytes = write_batch_memory_bytes(&batch, previous);
     let reason = |state: &State| {
         state.last_error.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into())
     };
@@ -135,7 +135,7 @@ fn enqueue_scrape(
     }
 
     let (outcome_sender, outcome) = oneshot::channel();
-    shared.spawn_until_shutdown(shared.pending_writes.track_future(drain_target_queue(
+    shared.spawn_until_shutdown(shared.pending_writes.track_future(write_buffered_scrapes_of_target(
         Arc::clone(shared),
         target,
         outcome_sender,
@@ -145,15 +145,15 @@ fn enqueue_scrape(
 
 /// Stores the scrapes of `target` until its queue is empty. Sends the result of the first attempt
 /// to `first_outcome`.
-async fn drain_target_queue(shared: Arc<Shared>, target: u64, first_outcome: oneshot::Sender<Delivery>) {
+async fn write_buffered_scrapes_of_target(shared: Arc<Shared>, target: u64, first_outcome: oneshot::Sender<Delivery>) {
     let mut first_outcome = Some(first_outcome);
     loop {
         let oldest = shared.buffer.0.lock().queues.get(&target).and_then(|queue| queue.front().cloned());
         let Some((batch, _)) = oldest else { return };
 
-        let delivery = classify_write_result(&shared, shared.sink.write(batch).await);
+        let delivery = classify_and_count_scrape_write_result(&shared, shared.sink.write(batch).await);
         let is_buffered = matches!(delivery, Delivery::Buffered(_));
-        let is_last = !is_buffered && remove_oldest_scrape(&shared, target);
+        let is_last = !is_buffered && remove_oldest_buffered_scrape(&shared, target);
         if let Some(first_outcome) = first_outcome.take() {
             // A send error is ignored, because the scrape loop may have stopped waiting for the
             // result.
@@ -171,7 +171,7 @@ async fn drain_target_queue(shared: Arc<Shared>, target: u64, first_outcome: one
 }
 
 /// Classifies the result of a write attempt, and counts and logs it.
-fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
+fn classify_and_count_scrape_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
     let metrics = &shared.metrics;
     let failure = match outcome {
         Ok(report) if report.rejected.contains_key(&RejectReason::Fenced) => {
@@ -193,7 +193,7 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
         return Delivery::Dropped(error);
     }
 
-    if state.try_pass_log_rate_limit(None) {
+    if state.should_log_failure_now(None) {
         let scrapes: usize = state.queues.values().map(VecDeque::len).sum();
         tracing::warn!(scrapes, bytes = state.bytes, %error, "storage is unavailable: scrapes are held in memory");
         state.last_error = Some(error.clone());
@@ -201,8 +201,9 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
     Delivery::Buffered(error)
 }
 
-/// Removes the oldest queued scrape of `target`. Returns whether the queue is now empty.
-fn remove_oldest_scrape(shared: &Shared, target: u64) -> bool {
+/// Removes the oldest scrape of `target` that waits to be stored. Returns whether the target's
+/// queue is now empty.
+fn remove_oldest_buffered_scrape(shared: &Shared, target: u64) -> bool {
     let mut state = shared.buffer.0.lock();
     let Some(queue) = state.queues.get_mut(&target) else { return true };
     let bytes = queue.pop_front().map_or(0, |(_, bytes)| bytes);
@@ -229,7 +230,7 @@ pub(crate) fn discard_buffered_scrapes(shared: &Shared) {
 }
 
 /// Returns the memory size of `batch` in bytes, excluding labels shared with the `previous` scrape.
-fn batch_memory_size(batch: &WriteBatch, previous: Option<&WriteBatch>) -> usize {
+fn write_batch_memory_bytes(batch: &WriteBatch, previous: Option<&WriteBatch>) -> usize {
     let labels = match previous.is_some_and(|previous| batch.has_same_series(&previous.weak_series_ref())) {
         true => 0,
         false => batch.buffer.len() + batch.series.len() * size_of::<BatchSeries>(),

@@ -30,13 +30,14 @@ const METADATA_RETENTION_SCRAPES: u64 = 10;
 pub(crate) enum SeriesResolution {
     /// Metric relabelling drops the series.
     Dropped,
-    /// The series is kept, and its labels are at this byte range.
+    /// Metric relabelling keeps the series. Its labels are at this byte range of the scrape cache's
+    /// label buffer.
     Kept {
         /// The start offset of the series' labels in [`SeriesCache::label_bytes`].
         start: u32,
         /// The exclusive end offset of the series' labels in [`SeriesCache::label_bytes`].
         end: u32,
-        /// Whether the series already appeared in this scrape.
+        /// Whether the same series already appeared earlier in the current scrape.
         repeated: bool,
     },
 }
@@ -58,8 +59,8 @@ pub(crate) struct SeriesCache {
     entries: Vec<Entry>,
     index: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// The entry indexes in the order of the previous scrape (`order`) and the current one
-    /// (`new_order`).
+    /// The indexes of the cached series in the order in which the previous scrape (`order`) and the
+    /// current one (`new_order`) exposed them.
     order: Vec<u32>,
     new_order: Vec<u32>,
     order_cursor: usize,
@@ -72,8 +73,9 @@ pub(crate) struct SeriesCache {
     len_at_last_success: usize,
     metadata: HashMap<String, Metadata, DefaultHashBuilder>,
     has_unsent_metadata: bool,
-    /// The template of the previous scrape, if the next scrape can use it to parse only the values.
-    previous_scrape_template: Option<FastPathTemplate>,
+    /// The body and series of the previous scrape, if they can be reused so that only the sample
+    /// values of the next scrape need parsing.
+    previous_scrape_for_fast_parsing: Option<FastPathTemplate>,
 }
 
 struct Metadata {
@@ -84,7 +86,7 @@ struct Metadata {
 
 /// Returns a number that is equal for metric types whose labels are normalised alike: histograms
 /// (`le`), summaries (`quantile`), and all others.
-fn label_normalisation_class(kind: MetricKind) -> u8 {
+fn le_or_quantile_normalisation_class(kind: MetricKind) -> u8 {
     match kind {
         MetricKind::Histogram => 1,
         MetricKind::Summary => 2,
@@ -93,38 +95,39 @@ fn label_normalisation_class(kind: MetricKind) -> u8 {
 }
 
 impl SeriesCache {
-    /// Creates an empty cache whose label bytes begin with `prefix`.
+    /// Creates an empty scrape cache whose buffer of encoded labels begins with `prefix`.
     pub(crate) fn new(prefix: &[u8]) -> Self {
         Self { label_bytes: prefix.to_vec().into(), prefix_len: prefix.len(), ..Self::default() }
     }
 
     /// Returns the body and series of the previous scrape, if the next scrape can use them to parse
     /// only the values.
-    pub(crate) fn previous_scrape_template(&self) -> Option<&FastPathTemplate> {
-        self.previous_scrape_template.as_ref()
+    pub(crate) fn previous_scrape_for_fast_parsing(&self) -> Option<&FastPathTemplate> {
+        self.previous_scrape_for_fast_parsing.as_ref()
     }
 
     /// Forces the next scrape to be parsed in full.
-    pub(crate) fn clear_scrape_template(&mut self) {
-        self.previous_scrape_template = None;
+    pub(crate) fn force_full_parse_of_next_scrape(&mut self) {
+        self.previous_scrape_for_fast_parsing = None;
     }
 
     /// Saves `body` and the batch's `series`, so that the next scrape can parse only the values.
     /// Call it before finishing a successful scrape. Does nothing if a cached series or metadata
     /// entry is missing from this scrape, because eviction is then about to move labels or remove
     /// metadata.
-    pub(crate) fn save_scrape_template(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
+    pub(crate) fn save_scrape_for_fast_parsing(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
         let all_entries_seen = self.seen_count == self.entries.len();
         if all_entries_seen
             && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape_number)
         {
-            self.previous_scrape_template = Some(body.into_fast_path_template(series.clone()));
+            self.previous_scrape_for_fast_parsing = Some(body.into_fast_path_template(series.clone()));
         }
     }
 
-    /// Begins a scrape, and discards the fast-path template.
+    /// Begins a scrape that is parsed in full, and discards the previous scrape that was saved for
+    /// fast parsing.
     pub(crate) fn begin_scrape(&mut self) {
-        self.clear_scrape_template();
+        self.force_full_parse_of_next_scrape();
         self.is_scraping = true;
         self.scrape_number += 1;
         self.order_cursor = 0;
@@ -143,9 +146,10 @@ impl SeriesCache {
         &self.label_bytes
     }
 
-    /// Looks up a series text and marks it as seen. Returns `None` if it is not cached.
+    /// Looks up a series by its exposed text (name and labels) and marks it as seen in this scrape.
+    /// Returns `None` if it is not cached.
     pub(crate) fn get(&mut self, text: &str, kind: MetricKind) -> Option<SeriesResolution> {
-        let class = label_normalisation_class(kind);
+        let class = le_or_quantile_normalisation_class(kind);
         let is_match = |entry: &Entry| entry.kind == class && *entry.text == *text;
         let predicted = self.order.get(self.order_cursor).copied();
         let slot = match predicted {
@@ -153,7 +157,8 @@ impl SeriesCache {
             _ => {
                 let hash = self.hasher.hash_one((class, text));
                 let found = self.index.find(hash, |slot| is_match(&self.entries[*slot as usize])).copied()?;
-                // The target may have removed or added series. Move the cursor to the entry that
+                // The series is not at the position predicted from the previous scrape, so the
+                // target may have removed or added series. Move the cursor to the cache entry that
                 // was found, so that the next lookup tries its successor first.
                 if let Some(ahead) = self.order[self.order_cursor.min(self.order.len())..]
                     .iter()
@@ -186,8 +191,9 @@ impl SeriesCache {
         })
     }
 
-    /// Caches `labels` for `text`, or marks the series as dropped if they are `None`. Returns the
-    /// byte range of the labels, or `None` if they would exceed `MAX_LABEL_BYTES`.
+    /// Caches the relabelled `labels` of the series exposed as `text`, or marks the series as
+    /// dropped if they are `None`. Returns their byte range in the cache's label buffer, or `None`
+    /// if it would exceed `MAX_LABEL_BYTES`.
     pub(crate) fn insert(
         &mut self,
         text: &str,
@@ -204,7 +210,7 @@ impl SeriesCache {
         let range = start..self.label_bytes.len() as u32;
 
         let slot = self.entries.len() as u32;
-        let class = label_normalisation_class(kind);
+        let class = le_or_quantile_normalisation_class(kind);
         self.entries.push(Entry {
             text: text.into(),
             kind: class,
@@ -224,9 +230,9 @@ impl SeriesCache {
         Some(range)
     }
 
-    /// Ends the current scrape, if any, and evicts the entries that it did not see: always after a
-    /// successful scrape (`flush`), and after a failed one only if the cache has grown too large.
-    /// Returns `true` for such a forced flush.
+    /// Ends the current scrape, if any, and evicts the cached series that it did not expose: always
+    /// if the scrape succeeded (`flush`), and after a failed one only if the cache has grown too
+    /// large. Returns `true` only for an eviction after a failed scrape.
     pub(crate) fn finish_scrape(&mut self, flush: bool) -> bool {
         if !std::mem::take(&mut self.is_scraping) {
             return false;
@@ -277,7 +283,8 @@ impl SeriesCache {
         self.index.shrink_to_fit(rehash);
     }
 
-    /// Records metadata of `family`, calling `update` unless `is_current` finds it up to date.
+    /// Records that the scrape exposed metadata for the metric `family`. Calls `update` on the
+    /// cached metadata unless `is_current` accepts it.
     pub(crate) fn record_metadata(
         &mut self,
         family: &str,
@@ -346,7 +353,7 @@ mod tests {
 
     const KIND: MetricKind = MetricKind::Gauge;
 
-    fn scrape_and_list_cache_outcomes(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
+    fn simulate_scrape_and_list_cache_hits(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
         cache.begin_scrape();
         let mut out = Vec::new();
         for text in texts {
@@ -374,20 +381,20 @@ mod tests {
     fn series_of_previous_scrape_are_cached() {
         let mut cache = SeriesCache::default();
         assert_eq!(
-            scrape_and_list_cache_outcomes(&mut cache, &["a", "b", "c", "d"], true),
+            simulate_scrape_and_list_cache_hits(&mut cache, &["a", "b", "c", "d"], true),
             "new new new new"
         );
         assert_eq!(
-            scrape_and_list_cache_outcomes(&mut cache, &["a", "b", "c", "d"], true),
+            simulate_scrape_and_list_cache_hits(&mut cache, &["a", "b", "c", "d"], true),
             "known known known -"
         );
         assert_eq!(
-            scrape_and_list_cache_outcomes(&mut cache, &["c", "a", "a", "x", "b"], true),
+            simulate_scrape_and_list_cache_hits(&mut cache, &["c", "a", "a", "x", "b"], true),
             "known known again new known"
         );
-        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["d", "x"], true), "new known");
-        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["a"], false), "new");
-        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["x", "d", "a"], true), "known - known");
+        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["d", "x"], true), "new known");
+        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["a"], false), "new");
+        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["x", "d", "a"], true), "known - known");
     }
 
     #[test]
@@ -408,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_sent_when_it_changes() {
+    fn scraped_metric_metadata_is_sent_only_when_it_changes() {
         let mut cache = SeriesCache::default();
         let count_sent_after_help = |cache: &mut SeriesCache, text: &str| {
             cache.begin_scrape();

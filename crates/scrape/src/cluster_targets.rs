@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{ClusterTargets, TargetMetadata, TargetStatus, TargetsView as _};
-use model::wire::{Wire, decode, encode};
+use model::wire::{Wire, decode_with_version_byte, encode_with_version_byte};
 use model::{Failure, Labels, MetricMetadata, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -44,7 +44,7 @@ impl Wire for NodeTargets {
 }
 
 /// Returns a hash that identifies a target across nodes.
-fn target_key(target: &TargetStatus) -> u64 {
+fn scrape_target_identity_hash(target: &TargetStatus) -> u64 {
     let mut bytes = target.labels.as_bytes().to_vec();
     target.scrape_pool.write_to(&mut bytes);
     target.scrape_url.write_to(&mut bytes);
@@ -57,39 +57,39 @@ impl Manager {
     pub async fn handle_peer_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
         let is_request = |kind: PeerRequest| request == kind.encode();
         if is_request(PeerRequest::Loads) {
-            Ok(encode(VERSION, &self.scrape_load_per_sharding_bucket()))
+            Ok(encode_with_version_byte(VERSION, &self.scrape_load_per_sharding_bucket()))
         } else if is_request(PeerRequest::Targets) {
-            Ok(encode(VERSION, &self.local_targets()))
+            Ok(encode_with_version_byte(VERSION, &self.local_targets()))
         } else if is_request(PeerRequest::Metadata) {
             let metadata = self.target_metadata().into_iter();
             let metadata = metadata.map(|(labels, families)| {
                 (labels, families.iter().map(|item| (**item).clone()).collect::<Vec<_>>())
             });
-            Ok(encode(VERSION, &metadata.collect::<Vec<_>>()))
+            Ok(encode_with_version_byte(VERSION, &metadata.collect::<Vec<_>>()))
         } else if let Some(targets_request) =
             PeerRequest::Discovered.decode_payload::<TargetsRequest>(request)
         {
-            let pool = self.all_pools().into_values().find(|pool| pool.id() == targets_request.job);
+            let pool = self.scrape_pools_by_job().into_values().find(|pool| pool.id() == targets_request.job);
             let response = match pool {
                 Some(pool) => pool.handle_targets_request(&targets_request).await,
                 None => TargetsResponse::Unavailable,
             };
-            Ok(encode(VERSION, &response))
+            Ok(encode_with_version_byte(VERSION, &response))
         } else if let Some(listed_keys) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
-            Ok(encode(VERSION, &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect())))
+            Ok(encode_with_version_byte(VERSION, &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect())))
         } else if is_request(PeerRequest::Dropped) {
-            let dropped_by_job = self.all_pools().into_iter().map(|(name, pool)| {
+            let dropped_by_job = self.scrape_pools_by_job().into_iter().map(|(name, pool)| {
                 let (dropped, count) = pool.dropped_targets();
                 (name, count as u64, dropped)
             });
-            Ok(encode(VERSION, &dropped_by_job.collect::<Vec<DroppedTargets>>()))
+            Ok(encode_with_version_byte(VERSION, &dropped_by_job.collect::<Vec<DroppedTargets>>()))
         } else {
             Err(Failure::invalid("unsupported request about scrape targets"))
         }
     }
 
     fn local_targets(&self) -> NodeTargets {
-        let pools = self.all_pools();
+        let pools = self.scrape_pools_by_job();
         NodeTargets {
             active: pools.values().flat_map(|pool| pool.owned_targets()).collect(),
             pools: pools.into_iter().map(|(name, pool)| (name, pool.job_config_fingerprint())).collect(),
@@ -102,9 +102,9 @@ impl Manager {
         &self,
         listed: &HashSet<u64>,
     ) -> Vec<(Option<NodeId>, TargetStatus)> {
-        let pools = self.all_pools();
+        let pools = self.scrape_pools_by_job();
         let remote_targets = pools.values().flat_map(|pool| pool.targets_of_other_nodes());
-        remote_targets.filter(|(_, target)| !listed.contains(&target_key(target))).collect()
+        remote_targets.filter(|(_, target)| !listed.contains(&scrape_target_identity_hash(target))).collect()
     }
 
     /// Sends `request` to the nodes that run discovery for this node's jobs. Nodes that do not
@@ -112,11 +112,11 @@ impl Manager {
     async fn query_discovery_nodes<T: Wire>(&self, request: &[u8]) -> Vec<(NodeId, T)> {
         let Some(store) = self.coordination_store() else { return Vec::new() };
         let discovery_nodes: BTreeSet<NodeId> =
-            self.all_pools().values().filter_map(|pool| pool.discovery_node()).collect();
+            self.scrape_pools_by_job().values().filter_map(|pool| pool.discovery_node()).collect();
         let requests = discovery_nodes.into_iter().map(|node| async move {
             let response =
                 tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, request.to_vec())).await;
-            Some((node, decode(VERSION, &response.ok()?.ok()?)?))
+            Some((node, decode_with_version_byte(VERSION, &response.ok()?.ok()?)?))
         });
         join_all(requests).await.into_iter().flatten().collect()
     }
@@ -125,7 +125,7 @@ impl Manager {
     /// node.
     pub(crate) async fn cluster_dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
         let (mut targets, mut counts) = self.dropped_targets();
-        let pools = self.all_pools();
+        let pools = self.scrape_pools_by_job();
         for (node, response) in
             self.query_discovery_nodes::<Vec<DroppedTargets>>(&PeerRequest::Dropped.encode()).await
         {
@@ -163,7 +163,7 @@ impl Manager {
                     |_| Err(Failure::unavailable(format!("no response within {RPC_TIMEOUT:?}"), RPC_TIMEOUT));
                 let result =
                     tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, request.encode())).await;
-                let response = result.unwrap_or_else(timeout_error).map(|bytes| decode(VERSION, &bytes));
+                let response = result.unwrap_or_else(timeout_error).map(|bytes| decode_with_version_byte(VERSION, &bytes));
                 match response {
                     Ok(Some(response)) => Ok((node, response)),
                     Ok(None) => {
@@ -228,7 +228,7 @@ impl Manager {
         }
 
         // Add the targets that are discovered but that no node has reported.
-        let mut listed: HashSet<u64> = active.iter().map(target_key).collect();
+        let mut listed: HashSet<u64> = active.iter().map(scrape_target_identity_hash).collect();
         let request = PeerRequest::Unlisted.encode_with_payload(&listed.iter().copied().collect::<Vec<_>>());
         let unlisted = self
             .query_discovery_nodes::<Vec<(Option<NodeId>, TargetStatus)>>(&request)
@@ -239,7 +239,7 @@ impl Manager {
         for (owner, mut target) in
             self.unreported_targets_of_other_nodes(&listed).into_iter().chain(unlisted.collect::<Vec<_>>())
         {
-            if !listed.insert(target_key(&target)) {
+            if !listed.insert(scrape_target_identity_hash(&target)) {
                 continue;
             }
             let node_name =
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_targets_round_trip() {
+    fn encoded_scrape_targets_of_a_node_round_trip() {
         let labels = |value: &str| Labels::from_pairs([("instance", value), ("job", "j")]).unwrap();
         let target = TargetStatus {
             discovered_labels: labels("a"),
@@ -312,10 +312,10 @@ mod tests {
         };
         let targets = NodeTargets { active: vec![target], pools: [("j".into(), 7)].into() };
 
-        let bytes = encode(VERSION, &targets);
-        let decoded: NodeTargets = decode(VERSION, &bytes).unwrap();
+        let bytes = encode_with_version_byte(VERSION, &targets);
+        let decoded: NodeTargets = decode_with_version_byte(VERSION, &bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{targets:?}"));
-        assert!((0..bytes.len()).all(|cut| decode::<NodeTargets>(VERSION, &bytes[..cut]).is_none()));
-        assert!(decode::<NodeTargets>(VERSION + 1, &bytes).is_none());
+        assert!((0..bytes.len()).all(|cut| decode_with_version_byte::<NodeTargets>(VERSION, &bytes[..cut]).is_none()));
+        assert!(decode_with_version_byte::<NodeTargets>(VERSION + 1, &bytes).is_none());
     }
 }

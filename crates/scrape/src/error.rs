@@ -3,7 +3,7 @@
 /// A failure to apply a configuration. The previous configuration keeps running.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrapeError {
-    /// Two jobs have the same name.
+    /// Two scrape jobs have the same name.
     #[error("found multiple scrape configs with job name {0:?}")]
     DuplicateJob(String),
     /// The manager has been shut down.

@@ -99,7 +99,8 @@ mod tests {
     use crate::config::JobConfig;
     use crate::report::{Report, ReportLabels, build_scrape_batch};
 
-    /// Scrapes one target with the same steps as a scrape loop.
+    /// A test helper that turns response bodies of one target into write batches, with the same
+    /// steps as a real scrape loop.
     struct Scraper {
         job: JobConfig,
         target: Labels,
@@ -161,14 +162,14 @@ mod tests {
             );
 
             if let Some(cached_body) = cached_body {
-                self.cache.save_scrape_template(cached_body, &batch.series);
+                self.cache.save_scrape_for_fast_parsing(cached_body, &batch.series);
             }
             self.cache.finish_scrape(report.up);
-            (format!("{} {duplicates} {:?}", format_batch(&batch), self.cache.all_metadata()), batch)
+            (format!("{} {duplicates} {:?}", format_write_batch_as_text(&batch), self.cache.all_metadata()), batch)
         }
     }
 
-    fn format_batch(batch: &WriteBatch) -> String {
+    fn format_write_batch_as_text(batch: &WriteBatch) -> String {
         let series = batch.series.iter().map(|series| {
             let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
             let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
@@ -193,7 +194,7 @@ mod tests {
     proptest! {
         /// The fast path gives the same result as a full parse.
         #[test]
-        fn fast_path_matches_full_parse(
+        fn values_only_scrape_parsing_matches_a_full_parse(
             texts in proptest::collection::vec(
                 proptest::collection::vec("a|b|da|a\\{x=\"[12]\"\\}|# TYPE a (counter|gauge)|# HELP [ab] [xy]", 0..6),
                 2,
@@ -211,7 +212,7 @@ mod tests {
                     false => format!("{text} {value}\n"),
                 };
                 let body: String = lines.map(line).collect();
-                full_scraper.cache.clear_scrape_template();
+                full_scraper.cache.force_full_parse_of_next_scrape();
                 prop_assert_eq!(fast_scraper.scrape_into_batch(&body, timestamp as i64).0, full_scraper.scrape_into_batch(&body, timestamp as i64).0);
             }
             prop_assert_eq!(full_scraper.fast_path_scrapes, 0);

@@ -21,7 +21,7 @@ pub(crate) struct JobRuntime {
 
 impl JobRuntime {
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
-        let fingerprint = fingerprint_job(job);
+        let fingerprint = hash_scrape_job_config(job);
         Self { job: Arc::new(job.clone()), client: HttpClient::new(&job.http, &shared.client), fingerprint }
     }
 }
@@ -29,7 +29,7 @@ impl JobRuntime {
 /// Returns a hash of the job configuration's `Debug` output. Nodes of different versions compare
 /// it, so the types within [`JobConfig`] must keep their names, fields and variants.
 /// `config/src/job_fingerprint_tests.rs` pins that output.
-fn fingerprint_job(job: &JobConfig) -> u64 {
+fn hash_scrape_job_config(job: &JobConfig) -> u64 {
     // The fingerprint excludes secrets and the node-specific `loopback_name`.
     let node_independent = JobConfig { loopback_name: None, ..job.clone() };
     let servers = job.discovery.iter().flat_map(Discovery::server_urls).map(mask_url_passwords);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fingerprint_of_a_job_is_stable() {
+    fn scrape_job_config_hash_is_stable() {
         let source = Discovery::Http {
             url: http_client::Secret::new("http://user:password@host/"),
             refresh: std::time::Duration::from_secs(1),
@@ -76,6 +76,6 @@ mod tests {
             discovery: vec![source],
             ..JobConfig::new("a")
         };
-        assert_eq!(fingerprint_job(&job), 9_006_600_916_128_119_774);
+        assert_eq!(hash_scrape_job_config(&job), 9_006_600_916_128_119_774);
     }
 }

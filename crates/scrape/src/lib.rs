@@ -56,4 +56,4 @@ pub use manager::Manager;
 pub use options::{ExternalUrl, Options};
 pub use self_scrape::{OwnMetrics, SelfScrapeResponse};
 pub use sharding::CoordinationStore;
-pub use target::populate_labels;
+pub use target::build_and_relabel_target_labels;

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::error::ScrapeError;
 use crate::options::Options;
 use crate::pool::{Pool, PreparedJob};
-use crate::sharding::{self, BucketLoads, CoordinationStore, job_id};
+use crate::sharding::{self, BucketLoads, CoordinationStore, scrape_job_id};
 use crate::shared::Shared;
 
 /// How long a shutdown waits for scrapes that are being stored.
@@ -119,12 +119,12 @@ impl Manager {
         }
 
         let sharded_jobs = config.jobs.iter().filter(|job| !job.own);
-        self.shared.share.set_jobs(sharded_jobs.map(|job| job_id(&job.job_name)).collect());
+        self.shared.share.set_jobs(sharded_jobs.map(|job| scrape_job_id(&job.job_name)).collect());
         Ok(())
     }
 
     /// Returns the pools of the running jobs, by job name.
-    pub(crate) fn all_pools(&self) -> BTreeMap<String, Arc<Pool>> {
+    pub(crate) fn scrape_pools_by_job(&self) -> BTreeMap<String, Arc<Pool>> {
         self.pools.lock().clone()
     }
 
@@ -132,7 +132,7 @@ impl Manager {
     /// one node owns).
     pub(crate) fn scrape_load_per_sharding_bucket(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
-        for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.samples_per_minute_by_target()) {
+        for (bucket, load) in self.scrape_pools_by_job().values().flat_map(|pool| pool.samples_per_minute_by_target()) {
             let sum = loads.entry(bucket).or_insert((0, 1));
             match load {
                 Ok(samples) => sum.0 += samples,
@@ -152,7 +152,7 @@ impl Manager {
     }
 
     #[cfg(test)]
-    pub(crate) fn shared_for_tests(&self) -> Arc<Shared> {
+    pub(crate) fn shared_scrape_state_for_tests(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
     }
 

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 /// The `scrape_job` label that the per-job scrape metrics carry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct JobLabel {
-    /// The name of the job.
+    /// The name of the scrape job.
     pub(crate) scrape_job: String,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Creates and registers the metrics.
+    /// Creates the scrape metrics and registers them in `registry`.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             scrapes: Counter::default(),

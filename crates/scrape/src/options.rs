@@ -17,8 +17,8 @@ const DEFAULT_BUFFER_BYTES: usize = 256 << 20;
 pub struct Options {
     /// The tenant that owns the scraped series.
     pub tenant: TenantId,
-    /// Shifts the scrape offsets of targets that are not sharded, so that nodes do not scrape at
-    /// the same times. See [`Options::seed_from_node_name`].
+    /// A seed that shifts the scrape times of the targets that are not distributed among the nodes,
+    /// so that the nodes do not all scrape them at once. See [`Options::seed_from_node_name`].
     pub offset_seed: u64,
     /// The external URL of this node, for links on the targets page.
     pub external_url: Option<ExternalUrl>,

@@ -14,15 +14,15 @@ use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use topology::buckets::bucket_of_key;
+use topology::buckets::scrape_target_bucket_of_placement_key;
 use topology::placement_key;
 
 use crate::config::JobConfig;
 use crate::job::{JobRuntime, PoolShared};
 use crate::metrics::JobLabel;
-use crate::sharding::{Ownership, job_id};
+use crate::sharding::{Ownership, scrape_job_id};
 use crate::shared::Shared;
-use crate::target::{RelabelOutcome, Target, build_group_targets};
+use crate::target::{RelabelOutcome, Target, build_scrape_targets_from_group};
 use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, mark_removed_target_stale};
 use target_updates::RemovedTarget;
 
@@ -33,8 +33,9 @@ pub(crate) struct PreparedJob {
 }
 
 impl PreparedJob {
-    /// Builds the clients of `job`, reading the files that they need. Unusable settings are logged
-    /// and fail the scrapes later, so that an error in one job does not stop the others.
+    /// Builds the scrape and discovery HTTP clients of `job`, reading the files that they need.
+    /// Unusable settings are only logged here and fail the scrapes later, so that an error in one
+    /// job does not stop the others.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
         let runtime = JobRuntime::new(job, shared);
         let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
@@ -74,7 +75,7 @@ struct State {
     /// The fingerprint of the configuration with which this node runs discovery; `None` if it does
     /// not run discovery.
     discovery_fingerprint: Option<u64>,
-    /// The latest target groups of each source; `None` until the source has reported.
+    /// The latest target groups of each discovery source; `None` until that source has sent any.
     groups: Vec<Option<Vec<TargetGroup>>>,
     /// The health of each discovery source.
     source_health: Vec<SourceHealth>,
@@ -84,8 +85,8 @@ struct State {
     has_all_targets: bool,
     /// The node that runs discovery on behalf of this node.
     discovery_node: Option<NodeId>,
-    /// The target hashes received from the discovery node. Each maps to the key of its entry in
-    /// `discovered`, or to `None` if it has no entry.
+    /// The hashes of the targets received from the node that runs service discovery. Each maps to
+    /// the target's key in `discovered`, or to `None` if it is not listed there.
     received: HashMap<u64, Option<u64>>,
     /// The targets that recently disappeared from discovery.
     removed: Vec<RemovedTarget>,
@@ -98,7 +99,7 @@ struct DiscoveredTarget {
     /// target, which every node scrapes.
     bucket: Option<u16>,
     /// The hash of the target's content, by which nodes compare their targets; see
-    /// [`target_updates::target_hash`].
+    /// [`target_updates::scrape_target_content_hash`].
     hash: u64,
     /// Whether the target was received from another node and not discovered locally.
     is_from_peer: bool,
@@ -123,7 +124,7 @@ impl Pool {
         });
         let pool = Arc::new(Self {
             shared: Arc::clone(shared),
-            id: job_id(&pool_shared.name),
+            id: scrape_job_id(&pool_shared.name),
             pool_shared,
             state: Mutex::default(),
             stopped: CancellationToken::new(),
@@ -173,7 +174,7 @@ impl Pool {
         self.shared.coordination_store.get().is_some() && self.job_config().can_share_discovery()
     }
 
-    /// Applies a new configuration. Unchanged targets keep their schedule.
+    /// Applies a new configuration of the scrape job. Unchanged targets keep their scrape schedule.
     pub(crate) fn reload_scrape_job_config(self: &Arc<Self>, prepared: PreparedJob) {
         let PreparedJob { runtime, sources } = prepared;
         let old = self.job_config();
@@ -234,7 +235,7 @@ impl Pool {
 
         let (sender, mut receiver) = mpsc::channel::<Update>(16);
         for (i, source) in sources.into_iter().enumerate() {
-            self.shared.spawn_until_shutdown(source.run(i, sender.clone(), stop.clone()));
+            self.shared.spawn_until_shutdown(source.run_service_discovery(i, sender.clone(), stop.clone()));
         }
 
         let pool = Arc::clone(self);
@@ -253,19 +254,19 @@ impl Pool {
             }
         });
 
-        // Dropping this sender lets the update task exit once all discovery sources have finished,
-        // as static sources do.
+        // Drop this sender, so that the channel closes and the task that applies target updates
+        // exits once all discovery sources have finished, as static ones do.
         drop(sender);
     }
 
-    /// Updates the running targets to match the discovered groups.
+    /// Updates the running scrape targets to match the target groups from service discovery.
     fn sync_targets(&self) {
         let job = self.job_config();
         let label = self.job_label();
         let metrics = &self.shared.metrics;
         let mut state = self.state.lock();
         if state.discovery_fingerprint.is_none() {
-            // Another node has taken over discovery.
+            // Another node has taken over service discovery for this job.
             return;
         }
 
@@ -273,7 +274,7 @@ impl Pool {
         let mut dropped = Vec::new();
         let mut dropped_count = 0usize;
         for group in state.groups.iter().flatten().flatten() {
-            for outcome in build_group_targets(group, &job) {
+            for outcome in build_scrape_targets_from_group(group, &job) {
                 match outcome {
                     Ok(RelabelOutcome::Kept(target)) => {
                         wanted.entry(target.key).or_insert(target);
@@ -305,7 +306,7 @@ impl Pool {
         self.pool_shared.job_wide_scrape_error.store(exceeds_limit.then(limit_error));
 
         for target in wanted.values() {
-            self.upsert_target(&mut state, Arc::clone(target), target_updates::target_hash(target), false);
+            self.upsert_target(&mut state, Arc::clone(target), target_updates::scrape_target_content_hash(target), false);
         }
         let all_sources_reported = state.groups.iter().all(Option::is_some);
         state.has_all_targets |= all_sources_reported;
@@ -313,8 +314,8 @@ impl Pool {
         // Start new targets before removing old ones, so that the series of a target whose interval
         // changed are never marked stale.
         self.reconcile_scrape_target_ownership(&mut state);
-        // Targets received from another node are kept until all local discovery sources have
-        // reported.
+        // Targets that another node discovered are kept until all of this node's discovery sources
+        // have sent their targets.
         self.retain_targets(&mut state, |key, entry| {
             wanted.contains_key(key) || entry.is_from_peer && !all_sources_reported
         });
@@ -333,7 +334,7 @@ impl Pool {
                 (entry.hash, entry.is_from_peer) = (hash, is_from_peer);
             }
             None => {
-                let bucket = self.sharding_bucket_of_target(&target);
+                let bucket = self.scrape_sharding_bucket_of_target(&target);
                 state.discovered.insert(target.key, DiscoveredTarget { target, bucket, hash, is_from_peer });
             }
         }
@@ -341,9 +342,9 @@ impl Pool {
 
     /// Returns the sharding bucket that determines which node scrapes `target`, or `None` for a
     /// node-local target, which every node scrapes.
-    fn sharding_bucket_of_target(&self, target: &Target) -> Option<u16> {
+    fn scrape_sharding_bucket_of_target(&self, target: &Target) -> Option<u16> {
         (!target.is_node_local)
-            .then(|| bucket_of_key(placement_key(&self.shared.options.tenant, &target.labels)))
+            .then(|| scrape_target_bucket_of_placement_key(placement_key(&self.shared.options.tenant, &target.labels)))
     }
 
     /// Starts scraping the discovered targets that this node owns, and hands over those that it no

@@ -126,8 +126,8 @@ pub(crate) fn build_scrape_batch(
     }
 }
 
-/// Builds a target's end marker: a complete scrape without series, which marks all of the target's
-/// series stale.
+/// Builds the write batch for a target that is no longer scraped: a complete scrape without series,
+/// which marks all of the target's series stale.
 pub(crate) fn build_target_staleness_batch(
     tenant: &TenantId,
     mark: ScrapeMark,

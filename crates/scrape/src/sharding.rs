@@ -39,26 +39,28 @@ const JOBS_VERSION: u8 = 1;
 /// How long the sharding tasks wait before handling the next change in the coordination store,
 /// because changes arrive in bursts.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
-/// How long a node waits for all shards to accept its fence before it starts scraping anyway. A
-/// shard without a leader cannot accept the fence, but it stores no samples either.
+/// How long a node waits for all shards to accept its fence (which rejects writes by the targets'
+/// former scraper) before it starts scraping anyway. A shard without a leader cannot accept the
+/// fence, but it stores no samples either.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The delay before retrying to apply the target assignment or to install a fence.
+/// The delay before retrying to apply the assignment of scrape targets, or to install a fence
+/// against their former scraper.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for other nodes to take over its targets.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the ID of the job `name` in the assignment table.
-pub(crate) fn job_id(name: &str) -> u64 {
+pub(crate) fn scrape_job_id(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
 /// The owner of a target, from this node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ownership {
-    /// This node owns the target, since the given time and under the given epoch.
+    /// This node owns the scrape target, since the given time and under the given ownership epoch.
     Local(OwnedSince),
-    /// The target's owner is not known yet, or this node becomes the owner once its fence is
-    /// installed in storage.
+    /// The scrape target's owner is not known yet, or it will be this node once storage rejects the
+    /// former owner's writes.
     Pending,
     /// Another node owns the target from the given time, in milliseconds.
     Remote(i64),
@@ -67,7 +69,8 @@ pub(crate) enum Ownership {
 /// The current assignment table, and the buckets that this node owns under it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnedBuckets {
-    /// This node's ID and the cluster-wide seed; `None` if sharding is disabled.
+    /// This node's ID and the cluster-wide seed of the scrape offsets; `None` if target sharding is
+    /// disabled.
     membership: Option<(NodeId, u64)>,
     table: Arc<AssignmentTable>,
     /// The buckets of scrape targets for which storage accepts this node's writes, each with its
@@ -120,7 +123,7 @@ impl OwnedBuckets {
 #[derive(Debug)]
 pub(crate) struct TargetShare {
     owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
-    /// The [`job_id`] of each of this node's jobs; `None` before the first configuration.
+    /// The [`scrape_job_id`] of each of this node's jobs; `None` before the first configuration.
     jobs: watch::Sender<Option<BTreeSet<u64>>>,
 }
 
@@ -194,7 +197,7 @@ async fn sync_target_assignments(
 ) -> Result<(), Failure> {
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
-        let value = model::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
+        let value = model::wire::encode_with_version_byte(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
         if store.read_keys_with_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
             store.write_key_owned_by_node(key, value).await?;
         }
@@ -224,19 +227,19 @@ async fn sync_target_assignments(
     });
 
     let fences = gained.into_iter().map(|(since, buckets)| {
-        // The clock of the node that assigned the buckets may be wrong, so the wait for the start
-        // time is capped.
+        // Cap the wait for the time at which this node takes over the scrape targets, because the
+        // clock of the node that set that time may be wrong.
         let from = since.from.min(shared.clock.now_ms() + HANDOVER_DELAY_MS);
         Fence { buckets, epoch: since.epoch, from }
     });
     let fences: Vec<Fence> = fences.collect();
-    join_all(fences.iter().map(|fence| install_scrape_fence(shared, store, fence))).await;
+    join_all(fences.iter().map(|fence| fence_former_scrapers_with_retries(shared, store, fence))).await;
 
     let now = shared.clock.now_ms();
     shared.share.update_owned_buckets(|owned| {
         for Fence { buckets, epoch, from } in &fences {
-            // Samples that the former owner wrote before the fence remain valid, so this node
-            // starts scraping only after them.
+            // Samples that the targets' former scraper wrote before the handover time `from` remain
+            // valid, so this node starts scraping only after it.
             let since = OwnedSince { epoch: *epoch, from: now.max(*from) };
             owned.fenced_buckets.extend(buckets.iter().map(|bucket| (*bucket, since)));
         }
@@ -249,7 +252,7 @@ async fn sync_target_assignments(
 
 /// Installs a fence, which rejects scrapes by the former owners of targets, on all shards. If a
 /// shard does not respond, retries in the background.
-async fn install_scrape_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
+async fn fence_former_scrapers_with_retries(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
     let timeout_error =
         || Failure::unavailable(format!("not all shards responded within {FENCE_TIMEOUT:?}"), RETRY_DELAY);
     let result = tokio::time::timeout(FENCE_TIMEOUT, store.fence_former_scrapers(fence))
@@ -284,7 +287,7 @@ pub(crate) async fn hand_over_scrape_targets(shared: &Shared, store: &dyn Coordi
     let owns_no_buckets = |owned: &Arc<OwnedBuckets>| owned.table.buckets_owned_by(local_node).is_empty();
     let handover = async {
         if let Ok(owned) = owned.wait_for(owns_no_buckets).await.map(|owned| Arc::clone(&owned)) {
-            // Keep scraping until the new owners start.
+            // Keep scraping until the nodes that take over the targets start to scrape them.
             let from = (0..)
                 .map_while(|bucket| owned.table.bucket_ownership_start(bucket))
                 .map(|since| since.from)

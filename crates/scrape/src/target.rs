@@ -14,7 +14,7 @@ use http_client::{
     redacted_address,
 };
 use model::percent::{AsciiSet, NOT_UNRESERVED, percent_encode_set, query_escape};
-use model::relabel::relabel;
+use model::relabel::apply_relabel_rules;
 use model::time::{format_duration, parse_duration};
 use model::{Labels, LabelsBuilder};
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ pub(crate) enum RelabelOutcome {
 }
 
 /// Builds the targets of `group` for `job`. Each invalid address yields an error message.
-pub(crate) fn build_group_targets(
+pub(crate) fn build_scrape_targets_from_group(
     group: &TargetGroup,
     job: &JobConfig,
 ) -> Vec<Result<RelabelOutcome, String>> {
@@ -92,7 +92,7 @@ pub(crate) fn build_group_targets(
 
 /// Builds this node's version of a loopback target that another node discovered, from its labels
 /// before relabelling. Returns `None` if the target is dropped or invalid.
-pub(crate) fn rebuild_node_local_target(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
+pub(crate) fn rebuild_loopback_target_for_this_node(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
     let group = discovered.iter().filter(|(name, _)| *name != ADDRESS).collect();
     match build_scrape_target(discovered.get(ADDRESS)?, &group, job) {
         Ok(RelabelOutcome::Kept(target)) => Some(target),
@@ -105,7 +105,7 @@ fn build_scrape_target(
     group: &GroupLabels,
     job: &JobConfig,
 ) -> Result<RelabelOutcome, String> {
-    let (discovered, labels) = populate_labels(address, group, job)?;
+    let (discovered, labels) = build_and_relabel_target_labels(address, group, job)?;
     match labels {
         None => Ok(RelabelOutcome::Dropped(discovered)),
         Some(labels) => {
@@ -116,14 +116,14 @@ fn build_scrape_target(
 
 /// Returns the labels of a discovered address before and after relabelling (`None` if it is
 /// dropped). Fails for targets that upstream rejects.
-pub fn populate_labels(
+pub fn build_and_relabel_target_labels(
     address: &str,
     group: &GroupLabels,
     job: &JobConfig,
 ) -> Result<(Labels, Option<Labels>), String> {
-    let mut builder = discovered_labels(address, group, job);
+    let mut builder = target_labels_before_relabelling(address, group, job);
     let discovered = builder.build().map_err(|e| e.to_string())?;
-    if !relabel(&job.relabel, &mut builder) {
+    if !apply_relabel_rules(&job.relabel, &mut builder) {
         return Ok((discovered, None));
     }
 
@@ -177,7 +177,7 @@ fn default_instance_label(address: &str, node: Option<&str>) -> String {
     }
 }
 
-fn discovered_labels(address: &str, group: &GroupLabels, job: &JobConfig) -> LabelsBuilder {
+fn target_labels_before_relabelling(address: &str, group: &GroupLabels, job: &JobConfig) -> LabelsBuilder {
     let mut builder = LabelsBuilder::new();
     for (name, value) in group {
         builder.set(name, value);
@@ -221,13 +221,13 @@ fn is_go_bool(text: &str) -> bool {
     matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True" | "0" | "f" | "F" | "FALSE" | "false" | "False")
 }
 
-/// Returns whether a boolean label is true. [`populate_labels`] has validated its value.
+/// Returns whether a boolean label is true. [`build_and_relabel_target_labels`] has validated its value.
 fn is_label_true(labels: &Labels, name: &str) -> bool {
     labels.get(name).is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True"))
 }
 
 /// Returns the labels for display, with secrets in URLs, parameters and addresses redacted.
-pub(crate) fn redacted_labels(labels: &Labels) -> Labels {
+pub(crate) fn redact_secrets_in_labels(labels: &Labels) -> Labels {
     let redacted = labels.iter().map(|(name, value)| match name {
         ADDRESS => (name, redacted_address(value)),
         "__meta_url" => (name, redact_url(value).into()),
@@ -363,13 +363,13 @@ mod tests {
     use super::*;
     use model::relabel::{NameScheme, RelabelConfig, Rule};
 
-    fn job_config(configure: impl FnOnce(&mut JobConfig)) -> JobConfig {
+    fn build_test_scrape_job_config(configure: impl FnOnce(&mut JobConfig)) -> JobConfig {
         let mut job = JobConfig::new("node");
         configure(&mut job);
         job
     }
 
-    fn replace_rule(source: &str, regex: &str, target: &str, replacement: &str) -> Rule {
+    fn build_replace_relabel_rule(source: &str, regex: &str, target: &str, replacement: &str) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -381,10 +381,10 @@ mod tests {
     }
 
     /// Asserts that `address` yields `want`: the target's `url labels`, `dropped`, or the error.
-    fn assert_target(job: &JobConfig, address: &str, group: &[(&str, &str)], want: &str) {
+    fn assert_address_yields_scrape_target(job: &JobConfig, address: &str, group: &[(&str, &str)], want: &str) {
         let labels = group.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
         let group = TargetGroup { targets: vec![address.into()], labels, source: "0".into() };
-        let got = match build_group_targets(&group, job).remove(0) {
+        let got = match build_scrape_targets_from_group(&group, job).remove(0) {
             Ok(RelabelOutcome::Kept(target)) => {
                 let pairs: Vec<String> = target.labels.iter().map(|(n, v)| format!("{n}={v}")).collect();
                 format!("{} {}", target.url, pairs.join(","))
@@ -397,8 +397,8 @@ mod tests {
 
     #[test]
     fn target_gets_default_url_and_labels() {
-        assert_target(
-            &job_config(|_| ()),
+        assert_address_yields_scrape_target(
+            &build_test_scrape_job_config(|_| ()),
             "a:80",
             &[("env", "prod")],
             "http://a:80/metrics env=prod,instance=a:80,job=node",
@@ -407,36 +407,36 @@ mod tests {
 
     #[test]
     fn loopback_target_gets_node_name_as_instance() {
-        let job = job_config(|job| job.loopback_name = Some("n1".into()));
-        assert_target(&job, "localhost:80", &[], "http://localhost:80/metrics instance=n1:80,job=node");
-        assert_target(&job, "[::1]:80", &[], "http://[::1]:80/metrics instance=n1:80,job=node");
-        assert_target(&job, "127.0.0.1", &[], "http://127.0.0.1/metrics instance=n1,job=node");
-        assert_target(
+        let job = build_test_scrape_job_config(|job| job.loopback_name = Some("n1".into()));
+        assert_address_yields_scrape_target(&job, "localhost:80", &[], "http://localhost:80/metrics instance=n1:80,job=node");
+        assert_address_yields_scrape_target(&job, "[::1]:80", &[], "http://[::1]:80/metrics instance=n1:80,job=node");
+        assert_address_yields_scrape_target(&job, "127.0.0.1", &[], "http://127.0.0.1/metrics instance=n1,job=node");
+        assert_address_yields_scrape_target(
             &job,
             "localhost:80",
             &[("instance", "x")],
             "http://localhost:80/metrics instance=x,job=node",
         );
-        assert_target(&job, "a:80", &[], "http://a:80/metrics instance=a:80,job=node");
+        assert_address_yields_scrape_target(&job, "a:80", &[], "http://a:80/metrics instance=a:80,job=node");
     }
 
     #[test]
-    fn labels_set_scheme_path_parameters_and_instance() {
-        let job = job_config(|job| {
+    fn relabelling_sets_scrape_url_scheme_path_parameters_and_instance() {
+        let job = build_test_scrape_job_config(|job| {
             job.params = BTreeMap::from([
                 ("module".into(), vec!["http_2xx".into(), "b c".into()]),
                 ("x".into(), vec!["1".into()]),
             ]);
             job.relabel = vec![
-                replace_rule("__address__", "(.*)", "__param_target", "https://$1/?q=1"),
-                replace_rule("__param_target", "(.*)", "instance", "$1"),
-                replace_rule("nothing", "(.*)", "__address__", "prober:9115"),
-                replace_rule("nothing", "(.*)", "__metrics_path__", "/probe me"),
-                replace_rule("nothing", "(.*)", "__scheme__", "https"),
+                build_replace_relabel_rule("__address__", "(.*)", "__param_target", "https://$1/?q=1"),
+                build_replace_relabel_rule("__param_target", "(.*)", "instance", "$1"),
+                build_replace_relabel_rule("nothing", "(.*)", "__address__", "prober:9115"),
+                build_replace_relabel_rule("nothing", "(.*)", "__metrics_path__", "/probe me"),
+                build_replace_relabel_rule("nothing", "(.*)", "__scheme__", "https"),
             ];
         });
 
-        assert_target(
+        assert_address_yields_scrape_target(
             &job,
             "example.org",
             &[("__meta_x", "1"), ("job", "own")],
@@ -447,30 +447,30 @@ mod tests {
 
     #[test]
     fn invalid_or_dropped_addresses_yield_no_target() {
-        let plain = job_config(|_| ());
-        assert_target(
+        let plain = build_test_scrape_job_config(|_| ());
+        assert_address_yields_scrape_target(
             &plain,
             "http://a/metrics",
             &[],
             "instance 0 in group 0: \"http://a/metrics\" is not a valid hostname",
         );
-        assert_target(&plain, "", &[], "instance 0 in group 0: no address");
+        assert_address_yields_scrape_target(&plain, "", &[], "instance 0 in group 0: no address");
 
         let interval = ("__scrape_interval__", "5s");
-        assert_target(
+        assert_address_yields_scrape_target(
             &plain,
             "a",
             &[interval],
             "instance 0 in group 0: scrape timeout cannot be greater than scrape interval (\"10s\" > \"5s\")",
         );
-        assert_target(
+        assert_address_yields_scrape_target(
             &plain,
             "a",
             &[("__scrape_timeout__", "0")],
             "instance 0 in group 0: scrape timeout cannot be 0",
         );
 
-        let drop = job_config(|job| {
+        let drop = build_test_scrape_job_config(|job| {
             job.relabel = vec![
                 Rule::new(
                     RelabelConfig {
@@ -483,11 +483,11 @@ mod tests {
                 .unwrap(),
             ];
         });
-        assert_target(&drop, "a", &[], "dropped");
+        assert_address_yields_scrape_target(&drop, "a", &[], "dropped");
     }
 
     #[test]
-    fn scrape_interval_changes_target_key_but_not_staleness_id() {
+    fn new_scrape_interval_changes_a_targets_key_but_keeps_its_staleness_tracking_id() {
         let build = |interval: &str, path: &str| {
             let group = TargetGroup {
                 targets: vec!["a".into()],
@@ -497,7 +497,7 @@ mod tests {
                 ]),
                 source: String::new(),
             };
-            match build_group_targets(&group, &job_config(|_| ())).remove(0) {
+            match build_scrape_targets_from_group(&group, &build_test_scrape_job_config(|_| ())).remove(0) {
                 Ok(RelabelOutcome::Kept(target)) => target,
                 _ => panic!("expected relabelling to keep the target"),
             }

@@ -21,14 +21,14 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{AppendError, AppendStats, ScrapeInput, parse_scrape_into_samples};
-use crate::buffer::{Delivery, deliver_scrape};
+use crate::buffer::{Delivery, store_and_forward_scraped_samples};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
 use crate::job::{JobRuntime, PoolShared};
 use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, build_target_staleness_batch};
 use crate::schedule::Schedule;
 use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
-use crate::sharding::{HANDOVER_DELAY_MS, OwnedSince, Ownership, job_id};
+use crate::sharding::{HANDOVER_DELAY_MS, OwnedSince, Ownership, scrape_job_id};
 use crate::shared::Shared;
 use crate::target::Target;
 
@@ -38,8 +38,8 @@ const INLINE_BYTES: usize = 128 << 10;
 /// Each node parses only one scrape body over this size, in bytes, at a time.
 const HUGE_BYTES: usize = 4 << 20;
 
-/// The maximum time between write ticks. Scrapes are stored together at these ticks, so that they
-/// share the cost of a log entry, its disk write and the thread wake-ups.
+/// The maximum time between the ticks at which finished scrapes are written to storage together, so
+/// that they share the cost of a log entry, its disk write and the thread wake-ups.
 const MAX_WRITE_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The body limit in bytes while a target is in backoff for oversized bodies. Most targets expose
@@ -79,8 +79,9 @@ impl OversizeBackoff {
         self.backoff_scrapes > 0
     }
 
-    /// Records a failed fetch and returns the error message to report. A single timeout of a large
-    /// body does not start a backoff, since the network may have stalled.
+    /// Records a failed scrape request and returns the error message to report. A single timeout
+    /// while reading a large body does not start the backoff for oversized bodies, since the
+    /// network may have stalled.
     fn record_failed_fetch(&mut self, error: &FetchError) -> String {
         let too_large = matches!(error, FetchError::TooLarge);
         let timed_out = matches!(error, FetchError::Timeout { read, .. } if self.is_backing_off() || *read > BACKOFF_BODY_LIMIT);
@@ -137,7 +138,8 @@ pub(crate) struct TargetLoop {
 /// samples.
 #[derive(Debug)]
 pub(crate) struct OwnershipPeriod {
-    /// The sharding bucket of the target; `None` if no other node can own the target.
+    /// The bucket (group of scrape targets) through which the target is assigned to a node; `None`
+    /// if no other node can scrape the target.
     bucket: Option<u16>,
     from: i64,
     epoch: AtomicU64,
@@ -150,8 +152,8 @@ impl OwnershipPeriod {
         Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
     }
 
-    /// Creates an open-ended period in which this node owns a scrape target, with the start time
-    /// and epoch of `since`.
+    /// Creates an open-ended period in which this node owns a scrape target. `since` gives the
+    /// start time and the ownership epoch, with which shards reject writes of earlier owners.
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let epoch = AtomicU64::new(since.epoch);
         let until = AtomicI64::new(i64::MAX);
@@ -164,9 +166,9 @@ impl OwnershipPeriod {
         self.epoch.store(since.epoch, Ordering::Relaxed);
     }
 
-    /// Ends this node's ownership at `from` (in milliseconds), when another node takes over. The
-    /// end is capped relative to `now`, so that a clock that is far ahead cannot keep the target on
-    /// this node.
+    /// Ends this node's ownership of the scrape target at `from` (in milliseconds), when another
+    /// node takes over. The end is at most `HANDOVER_DELAY_MS` after `now`, so that another node's
+    /// clock that is far ahead cannot keep the target on this node.
     pub(crate) fn end_ownership_at(&self, from: i64, now: i64) {
         self.until.store(from.min(now.saturating_add(HANDOVER_DELAY_MS)), Ordering::Relaxed);
     }
@@ -201,8 +203,8 @@ impl TargetLoop {
             }
         };
 
-        // The series of a sharded target must be marked stale on its removal even if this loop
-        // never scrapes it, because another node may have scraped it before.
+        // If the target can move between nodes, its series must be marked stale on its removal even
+        // if this loop never scrapes it, because another node may have scraped it before.
         let mut needs_end_marker = self.ownership.bucket.is_some();
         loop {
             tokio::select! {
@@ -245,9 +247,10 @@ async fn sleep_until(shared: &Shared, deadline_ms: i64) {
         .await;
 }
 
-/// Writes the end marker of a removed target of `job`: an empty scrape that marks its series stale.
-/// As in upstream, it waits a little over two intervals, since the target may come back. If the
-/// target is in a `bucket`, only the node that owns the bucket by then writes the marker.
+/// Marks the series of a removed target of `job` stale by writing an empty scrape. As in
+/// Prometheus, it first waits a little over two scrape intervals, since the target may come back.
+/// If the target is in a `bucket` (a group of targets assigned to one node), only the node that
+/// owns the bucket by then writes.
 pub(crate) async fn mark_removed_target_stale(
     shared: &Arc<Shared>,
     job: &str,
@@ -268,7 +271,7 @@ pub(crate) async fn mark_removed_target_stale(
     }
 
     let token = match bucket
-        .map(|bucket| (bucket, shared.share.owned_buckets().target_ownership(job_id(job), bucket)))
+        .map(|bucket| (bucket, shared.share.owned_buckets().target_ownership(scrape_job_id(job), bucket)))
     {
         None => None,
         Some((bucket, Ownership::Local(since))) => {
@@ -278,7 +281,7 @@ pub(crate) async fn mark_removed_target_stale(
     };
 
     let mark = ScrapeMark { target: target.id, timestamp };
-    deliver_scrape(
+    store_and_forward_scraped_samples(
         shared,
         target.id,
         build_target_staleness_batch(&shared.options.tenant, mark, token),
@@ -331,8 +334,8 @@ impl Scraper {
         })
     }
 
-    /// Performs one scrape: fetches and parses the body, adds the report, and writes the batch.
-    /// `token` is set if other nodes could own the target.
+    /// Performs one scrape: fetches and parses the body, adds the report series such as `up`, and
+    /// writes the batch. The fencing `token` is set if other nodes could own the target.
     pub(crate) async fn scrape_and_store(&mut self, timestamp: i64, token: Option<FencingToken>) {
         self.apply_reloaded_config();
         let shared = Arc::clone(&self.shared);
@@ -393,10 +396,10 @@ impl Scraper {
         }
 
         if let Some(cached_body) = cached_body {
-            self.cache.save_scrape_template(cached_body, &batch.series);
+            self.cache.save_scrape_for_fast_parsing(cached_body, &batch.series);
         }
-        // Call `finish_scrape` only after the batch is built, since cache eviction moves the labels
-        // that the batch refers to.
+        // Call `finish_scrape` only after the write batch is built: it may evict series from the
+        // scrape cache, which moves the label bytes that the batch refers to.
         if self.cache.finish_scrape(report.up) {
             shared.metrics.cache_flushes.inc();
         }
@@ -410,7 +413,7 @@ impl Scraper {
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
         let _storing = shared.pending_writes.token();
         self.wait_for_batched_write_time().await;
-        let warning = match deliver_scrape(&shared, self.target.id, batch, self.target.interval).await {
+        let warning = match store_and_forward_scraped_samples(&shared, self.target.id, batch, self.target.interval).await {
             Delivery::Stored(written) => {
                 // Series that were rejected by the series limit may have lost their metadata too,
                 // so send it again.
@@ -432,7 +435,8 @@ impl Scraper {
         self.health.lock().warning = warning;
     }
 
-    /// Waits for the next tick at which scrapes are stored together.
+    /// Waits for the next periodic tick at which the finished scrapes of all targets are written
+    /// together.
     async fn wait_for_batched_write_time(&self) {
         let tick_ms = MAX_WRITE_TICK_INTERVAL.min(self.target.interval / 15).as_millis().max(1) as i64;
         let remaining_ms = tick_ms - self.shared.clock.now_ms().rem_euclid(tick_ms);
@@ -450,8 +454,8 @@ impl Scraper {
             return;
         }
 
-        self.cache.clear_scrape_template();
-        if !configs_yield_same_labels(&runtime.job, &self.runtime.job) {
+        self.cache.force_full_parse_of_next_scrape();
+        if !scrape_configs_yield_same_series_labels(&runtime.job, &self.runtime.job) {
             self.cache = self.report_labels.new_series_cache();
         }
         if runtime.job.body_size_limit != self.runtime.job.body_size_limit {
@@ -638,7 +642,7 @@ impl Scraper {
 }
 
 /// Returns whether the same exposed text yields the same labels under both configurations.
-fn configs_yield_same_labels(a: &JobConfig, b: &JobConfig) -> bool {
+fn scrape_configs_yield_same_series_labels(a: &JobConfig, b: &JobConfig) -> bool {
     (a.honor_labels, a.name_scheme, &a.metric_relabel) == (b.honor_labels, b.name_scheme, &b.metric_relabel)
         && (a.label_limit, a.label_name_length_limit, a.label_value_length_limit)
             == (b.label_limit, b.label_name_length_limit, b.label_value_length_limit)

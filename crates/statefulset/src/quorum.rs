@@ -3,18 +3,19 @@
 use model::NodeId;
 use model::seam::{ClusterStatus, ReplicaView};
 
-/// The effect of stopping this node, in ascending order of importance.
+/// The effect of stopping this node on the quorum of a Raft group. The variants are in ascending
+/// order of importance.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QuorumImpact {
     None,
-    /// A group has no quorum even with this node; a restart may be the fix.
+    /// A Raft group has no quorum even with this node running; restarting the node may be the fix.
     AlreadyLost,
-    /// A group would lose its quorum; the text names it and the nodes to wait for.
+    /// A Raft group would lose its quorum; the text names the group and the nodes to wait for.
     Loses(String),
 }
 
-/// Returns the worst effect of stopping this node on any group. `is_stopping` selects the nodes
-/// that still respond but must not be counted on.
+/// Returns the worst effect of stopping this node on the quorum of any Raft group. `is_stopping`
+/// selects the nodes that still respond but must not be counted towards a quorum.
 pub(super) fn quorum_impact_of_stopping_node(
     status: &ClusterStatus,
     is_stopping: impl Fn(&str) -> bool,
@@ -53,7 +54,8 @@ fn quorum_impact_on_raft_group(
         .iter()
         .filter_map(|(node, view)| Some((*node, view.filter(|view| view.is_voter && !view.failed)?)));
 
-    // An unreplicated group is unavailable during every restart, so waiting would gain nothing.
+    // A Raft group with a single replica is unavailable during every restart, so delaying the
+    // shutdown would gain nothing.
     if replicas.len() == 1 || working.clone().all(|(node, _)| node != local_node) {
         return QuorumImpact::None;
     }
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_waits_only_if_a_quorum_depends_on_it() {
+    fn node_shutdown_waits_only_if_a_raft_quorum_depends_on_it() {
         for states in [
             "own",
             "own up up",

@@ -45,7 +45,7 @@ impl StatefulSet {
 
             self.errors.inc_by(outcome.is_err().into());
             let problem = outcome.err().map(|error| format!("{error:#}"));
-            if replication.set_cluster_status_note("statefulset", problem.as_deref())
+            if replication.set_cluster_status_message("statefulset", problem.as_deref())
                 && let Some(problem) = problem
             {
                 tracing::error!("{problem}");
@@ -67,7 +67,7 @@ impl StatefulSet {
             return Ok(());
         }
 
-        let records = replication.coordinator().scan_prefix(DRAINED_PREFIX.as_bytes())?;
+        let records = replication.coordinator().list_entries_with_key_prefix(DRAINED_PREFIX.as_bytes())?;
         let recorded =
             records.iter().map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
         let leaving: BTreeSet<_> = members
@@ -146,8 +146,8 @@ async fn persist_node_drain_flag(replication: &Replication, node: &str, is_drain
 async fn drain_surplus_node(replication: &Replication, node: &str) -> Result<()> {
     persist_node_drain_flag(replication, node, true).await?;
     match replication.set_drained(node.to_owned(), true, false).await {
-        // The pod is already deleted, so accept replicas in fewer zones rather than lose the
-        // replicas together with the pod.
+        // Draining was rejected because a shard's replicas would span fewer zones. The pod is
+        // already deleted, so force it rather than lose the replicas together with the pod.
         Err(failure) if failure.code == Code::Invalid => {
             replication.set_drained(node.to_owned(), true, true).await?;
             tracing::warn!(node, "after this scale-down, the replicas of a shard span fewer zones");

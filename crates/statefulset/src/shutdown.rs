@@ -16,8 +16,8 @@ use super::{Pods, StatefulSet, StatefulSetSpec};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The part of the grace period that is reserved for the preStop hook and a clean shutdown.
 const SHUTDOWN_RESERVE: Duration = Duration::from_secs(45);
-/// How long a quorum must have been lost before this node stops protecting it, because status
-/// requests can time out under load.
+/// How long a Raft quorum must appear lost before this node stops delaying its shutdown for it. A
+/// shorter loss may be false, because status requests can time out under load.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(20);
 
 impl StatefulSet {
@@ -85,14 +85,15 @@ impl StatefulSet {
 
             self.shutdown_delayed.set(1);
             let note = format!("pod {} is deleted and delays its shutdown: {reason}", self.pod);
-            if replication.set_cluster_status_note("shutdown", Some(&note)) {
+            if replication.set_cluster_status_message("shutdown", Some(&note)) {
                 tracing::warn!("{note}");
             }
         }
     }
 
-    /// Returns whether `node` is ahead of this node in the queue of deleted pods. Surplus pods are
-    /// not in the queue: they stay until they are drained.
+    /// Returns whether `node` shuts down before this node, in the order in which their pods were
+    /// deleted. Pods that a scale-down removes are not counted: they keep running until they are
+    /// drained.
     fn is_ahead_in_shutdown_queue(&self, node: &str, spec: &StatefulSetSpec, pods: &Pods) -> bool {
         let position = |name: &str| Some((pods.get(name)?.as_ref()?.requested_ms, self.pod_ordinal(name)));
         !self.is_removed_by_scale_down(node, spec)

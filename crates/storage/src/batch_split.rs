@@ -2,12 +2,13 @@
 //! that are committed one after another.
 //!
 //! The samples and histograms come first, then the exemplars, whose series exist by then, and the
-//! metadata. The scrape mark comes last and lists every series of the scrape by its ref. A series
-//! without samples in a marked batch counts as seen, so no series gets a staleness marker because
-//! its samples were in another piece.
+//! metadata. The scrape mark, which tells the shard that a scrape is complete, comes last and lists
+//! every series of the scrape by its ref. A listed series counts as seen even without samples, so
+//! no series gets a staleness marker because its samples were in another piece.
 //!
-//! Known series are checked together (`ShardBatch::known_series_checksum`), so a piece with samples of one
-//! known series lists all of them.
+//! One checksum covers all series that the batch names by ref
+//! (`ShardBatch::known_series_checksum`), so a piece with samples of one such series lists all of
+//! them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,7 +20,7 @@ use model::{Failure, Histogram, MetricMetadata};
 
 use crate::histogram_sum;
 
-/// The fixed overhead of a log entry in bytes.
+/// The fixed overhead in bytes of the Raft log entry for a write batch.
 const ENTRY_BYTES: usize = 256;
 /// The estimated encoded size in bytes of the definitions of a series and of its scrape source (job
 /// and instance), excluding their strings.
@@ -66,9 +67,10 @@ pub struct BatchPieces {
 }
 
 impl BatchPieces {
-    /// Splits `batch` into pieces whose entries have at most about `max_bytes`. Returns `None` if
-    /// it fits into one entry. Known series are assumed to share rows; if each has a separate
-    /// source, an entry may be three times as large.
+    /// Splits a write `batch` into sub-batches whose Raft log entries have at most about
+    /// `max_bytes`. Returns `None` if it fits into one entry. The estimate assumes that existing
+    /// series share scrape targets; if each belongs to a different one, an entry may be three times
+    /// as large.
     ///
     /// A label set, histogram or exemplar that exceeds the limit by itself is rejected, and the
     /// rest is stored.
@@ -76,10 +78,10 @@ impl BatchPieces {
         let tenant_len = batch.tenant.as_ref().map_or(0, |tenant_len| tenant_len.as_str().len());
         let limit = max_bytes.saturating_sub(ENTRY_BYTES + 2 * tenant_len).max(1);
 
-        // Nearly all batches have only floats and metadata, and fit into one log entry even if
-        // every sample needs its own row header.
+        // Fast path: nearly all batches have only floats and metadata, and fit into one log entry
+        // even if every sample is encoded at its largest possible size.
         let float_bytes = batch.samples.len() * (SAMPLE_BYTES + ROW_BYTES + START_BYTES)
-            + batch.series.iter().map(max_definition_size).sum::<usize>();
+            + batch.series.iter().map(max_encoded_new_series_bytes).sum::<usize>();
         let metadata_bytes =
             |item: &MetricMetadata| RECORD_BYTES + item.family.len() + item.help.len() + item.unit.len();
         if float_bytes + batch.metadata.iter().map(metadata_bytes).sum::<usize>() <= limit
@@ -95,8 +97,8 @@ impl BatchPieces {
         split_samples_into_sub_batches(batch, &mut splitter, &mut report);
         for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
             let series_index = *series as usize;
-            if batch.series.get(series_index).is_some_and(|series| max_definition_size(series) > limit) {
-                record_rejection(
+            if batch.series.get(series_index).is_some_and(|series| max_encoded_new_series_bytes(series) > limit) {
+                record_rejected_sample_in_report(
                     &mut report,
                     series_index,
                     exemplar.timestamp,
@@ -106,7 +108,7 @@ impl BatchPieces {
                 PieceContent::Exemplars(index..index + 1),
                 RECORD_BYTES + exemplar.labels.as_bytes().len(),
             ) {
-                record_rejection(&mut report, series_index, exemplar.timestamp, RejectReason::ExemplarLabels);
+                record_rejected_sample_in_report(&mut report, series_index, exemplar.timestamp, RejectReason::ExemplarLabels);
             }
         }
 
@@ -198,9 +200,9 @@ impl BatchPieces {
         merged.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
     }
 
-    /// Converts the write error of the sub-batch that `next` last returned into an error of the
-    /// whole batch. If a leader change lost series refs that only earlier sub-batches had
-    /// introduced, the batch must be resent unchanged.
+    /// Converts the write error of the current sub-batch into an error of the whole batch. If a
+    /// leader change invalidated series refs that only earlier sub-batches had obtained, the error
+    /// is retryable, and the batch must be resent unchanged.
     pub fn to_whole_batch_write_error(&self, error: ShardWriteError) -> ShardWriteError {
         let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
@@ -253,8 +255,9 @@ impl BatchPieces {
         piece
     }
 
-    /// Builds a sub-batch that lists the series passing `is_wanted`, without any data yet. A series
-    /// whose ref an earlier sub-batch returned is listed by that ref.
+    /// Builds a sub-batch of a split write that lists the series passing `is_wanted`, without any
+    /// samples yet. If the shard returned a series ref for an earlier sub-batch, the series is
+    /// listed by that ref.
     fn build_sub_batch_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
         let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
@@ -355,8 +358,8 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
     let mut offsets: BatchOffsets = (0, 0);
     for (number, series) in batch.series.iter().enumerate() {
         let until = series_sample_end_offsets(batch, number);
-        let too_large = max_definition_size(series) > splitter.max_bytes;
-        let mut definition_bytes = max_definition_size(series);
+        let too_large = max_encoded_new_series_bytes(series) > splitter.max_bytes;
+        let mut definition_bytes = max_encoded_new_series_bytes(series);
 
         while offsets.0 < until.0 {
             let timestamp = batch.samples.get(offsets.0).map(|sample| sample.timestamp);
@@ -369,7 +372,7 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
                     definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
                 )
             {
-                record_rejection(report, number, timestamp.unwrap_or(0), RejectReason::LabelLimit);
+                record_rejected_sample_in_report(report, number, timestamp.unwrap_or(0), RejectReason::LabelLimit);
             }
             (offsets, definition_bytes) = (next, 0);
         }
@@ -380,12 +383,12 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
                 && (too_large
                     || !splitter.try_add_to_sub_batch(
                         PieceContent::Samples(offsets, next),
-                        definition_bytes + max_histogram_size(histogram) + growth,
+                        definition_bytes + max_encoded_histogram_bytes(histogram) + growth,
                     ))
             {
                 let reason =
                     if too_large { RejectReason::LabelLimit } else { RejectReason::InvalidHistogram };
-                record_rejection(report, number, *timestamp, reason);
+                record_rejected_sample_in_report(report, number, *timestamp, reason);
             } else {
                 definition_bytes = 0;
             }
@@ -395,7 +398,7 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
 }
 
 /// Returns an upper bound on the size in bytes of a series' definition with its first sample.
-fn max_definition_size(series: &ShardSeries) -> usize {
+fn max_encoded_new_series_bytes(series: &ShardSeries) -> usize {
     match series {
         ShardSeries::New { labels, .. } => {
             SERIES_BYTES + ROW_BYTES + SAMPLE_BYTES + START_BYTES + labels.as_bytes().len()
@@ -411,14 +414,14 @@ fn series_sample_end_offsets(batch: &ShardBatch, series: usize) -> BatchOffsets 
 }
 
 /// Returns an approximate upper bound on the size of a histogram in an entry, in bytes.
-fn max_histogram_size(histogram: &Histogram) -> usize {
+fn max_encoded_histogram_bytes(histogram: &Histogram) -> usize {
     let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
     let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
     let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
     RECORD_BYTES + NUMBER_BYTES * (spans + buckets + bounds)
 }
 
-fn record_rejection(report: &mut ShardReport, series: usize, timestamp: i64, reason: RejectReason) {
+fn record_rejected_sample_in_report(report: &mut ShardReport, series: usize, timestamp: i64, reason: RejectReason) {
     *report.rejected.entry(reason).or_default() += 1;
     if report.rejections.len() < 100 {
         report.rejections.push((series as u32, timestamp, reason));

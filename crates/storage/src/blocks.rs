@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn surviving_value_pins_only_its_block() {
+    fn slab_frees_all_blocks_except_those_with_remaining_values() {
         let mut slab = Blocks::default();
         for n in 0..100_000u64 {
             assert_eq!(u64::from(slab.insert(n)), n);

@@ -1,7 +1,7 @@
 //! Varints, zigzag and length-prefixed bytes: the building blocks of entries and state records.
 
 use model::varint::{self, VarintError};
-pub(crate) use model::varint::{push as put_varint, unzigzag, zigzag};
+pub(crate) use model::varint::{push_varint as put_varint, unzigzag, zigzag};
 
 /// An error from decoding stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn read_varint(&mut self) -> Result<u64, DecodeError> {
-        let (value, len) = varint::read(&self.bytes[self.offset..]).map_err(|error| match error {
+        let (value, len) = varint::read_varint(&self.bytes[self.offset..]).map_err(|error| match error {
             VarintError::Truncated => DecodeError::Truncated(self.bytes.len()),
             VarintError::Overflow => self.invalid_field("varint"),
         })?;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn record_version_and_checksum_are_verified() {
+    fn decoding_a_storage_record_verifies_its_version_and_checksum() {
         let record = encode_checksummed_record(1, b"abc");
         assert_eq!(decode_checksummed_record(1, &record).unwrap(), b"abc");
         assert_eq!(decode_checksummed_record(2, &record), Err(DecodeError::Version(1)));

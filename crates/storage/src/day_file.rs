@@ -101,7 +101,7 @@ impl FileRecord {
 }
 
 /// Formats a day number as a date, such as `2026-01-31`.
-pub(crate) fn format_date(day: i64) -> String {
+pub(crate) fn format_day_as_date(day: i64) -> String {
     model::time::format_rfc3339(day.saturating_mul(DAY_MS)).chars().take_while(|c| *c != 'T').collect()
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn shard_file_name_prefix(shard: ShardId) -> String {
 }
 
 pub(crate) fn day_file_name(shard: ShardId, day: i64, id: FileId) -> String {
-    format!("{}{}_{:032x}{SUFFIX}", shard_file_name_prefix(shard), format_date(day), id.hash)
+    format!("{}{}_{:032x}{SUFFIX}", shard_file_name_prefix(shard), format_day_as_date(day), id.hash)
 }
 
 /// The state shared by all day files of one replica.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::Histogram;
-use model::histogram::{ResetHint, Span, exponential_bound};
+use model::histogram::{ResetHint, Span, exponential_bucket_upper_bound};
 
 /// The maximum range of positive, or of negative, bucket indexes in an accumulated histogram. A
 /// wider range lowers the resolution. A delta with one observation has the finest resolution, so
@@ -38,12 +38,12 @@ pub(crate) fn add_delta_histogram(total: &Histogram, delta: &Histogram) -> Optio
         let schema_reduction = part.schema - out.schema;
         add_bucket_counts_reducing_schema(
             &mut sides[0],
-            indexed_buckets(&part.positive_spans, &part.positive_buckets),
+            iter_histogram_bucket_indexes_and_counts(&part.positive_spans, &part.positive_buckets),
             schema_reduction,
         );
         add_bucket_counts_reducing_schema(
             &mut sides[1],
-            indexed_buckets(&part.negative_spans, &part.negative_buckets),
+            iter_histogram_bucket_indexes_and_counts(&part.negative_spans, &part.negative_buckets),
             schema_reduction,
         );
     }
@@ -77,7 +77,7 @@ pub(crate) fn empty_histogram_like(histogram: &Histogram) -> Histogram {
     }
 }
 
-fn indexed_buckets<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
+fn iter_histogram_bucket_indexes_and_counts<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
     let mut end = 0;
     let indexes = spans.iter().flat_map(move |span| {
         let start = end + i64::from(span.offset);
@@ -87,8 +87,8 @@ fn indexed_buckets<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<It
     indexes.zip(counts.iter().copied())
 }
 
-/// Adds the counts of `buckets` to `side` (the positive or the negative buckets of the sum), after
-/// lowering their schema by `schema_reduction` to match it.
+/// Adds the counts of `buckets` to `side`, the positive or the negative buckets of a histogram sum.
+/// First lowers their resolution by `schema_reduction` schema steps to match that of the sum.
 fn add_bucket_counts_reducing_schema(
     side: &mut Buckets,
     buckets: impl IntoIterator<Item = (i64, f64)>,
@@ -110,9 +110,9 @@ fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
     let threshold = out.zero_threshold;
     for side in sides {
         while let Some(bucket) =
-            side.first_entry().filter(|b| exponential_bound(b.key() - 1, schema) < threshold)
+            side.first_entry().filter(|b| exponential_bucket_upper_bound(b.key() - 1, schema) < threshold)
         {
-            out.zero_threshold = out.zero_threshold.max(exponential_bound(*bucket.key(), schema));
+            out.zero_threshold = out.zero_threshold.max(exponential_bucket_upper_bound(*bucket.key(), schema));
             out.zero_count += bucket.remove();
         }
     }
@@ -152,7 +152,7 @@ mod tests {
         }
     }
 
-    fn assert_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
+    fn assert_histogram_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
         for found in [add_delta_histogram(total, delta).unwrap(), add_delta_histogram(delta, total).unwrap()]
         {
             assert!(found.is_bitwise_equal(expected), "{found:?}");
@@ -164,18 +164,18 @@ mod tests {
         let fine =
             histogram_with_buckets(2, &[(-2, 1.0), (-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0), (3, 16.0)]);
         let expected = histogram_with_buckets(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
-        assert_sum(&fine, &histogram_with_buckets(1, &[(1, 1.0), (9, 1.0)]), &expected);
+        assert_histogram_sum(&fine, &histogram_with_buckets(1, &[(1, 1.0), (9, 1.0)]), &expected);
     }
 
     #[test]
-    fn sum_with_too_many_buckets_loses_resolution() {
+    fn histogram_sum_with_too_many_buckets_loses_resolution() {
         let single_bucket = |index| histogram_with_buckets(8, &[(index, 1.0)]);
-        assert_sum(
+        assert_histogram_sum(
             &single_bucket(1),
             &single_bucket(160),
             &histogram_with_buckets(8, &[(1, 1.0), (160, 1.0)]),
         );
-        assert_sum(
+        assert_histogram_sum(
             &single_bucket(1),
             &single_bucket(1024),
             &histogram_with_buckets(5, &[(1, 1.0), (128, 1.0)]),
@@ -183,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_zero_bucket_absorbs_the_buckets_that_it_overlaps() {
+    fn wider_zero_bucket_absorbs_overlapping_buckets_when_histograms_are_added() {
         let wide = Histogram { zero_threshold: 3.0, ..histogram_with_buckets(0, &[(4, 1.0)]) };
         let expected = histogram_with_buckets(0, &[(3, 4.0), (4, 1.0)]);
         let expected = Histogram { zero_threshold: 4.0, zero_count: 3.0, count: 8.0, sum: 8.0, ..expected };
-        assert_sum(&histogram_with_buckets(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
+        assert_histogram_sum(&histogram_with_buckets(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
             ..histogram_with_buckets(CUSTOM_BUCKETS_SCHEMA, buckets)
         };
         let total = custom(1.0, &[(0, 1.0)]);
-        assert_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
+        assert_histogram_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
         assert!(
             add_delta_histogram(&total, &custom(2.0, &[])).is_none()
                 && add_delta_histogram(&total, &histogram_with_buckets(0, &[])).is_none()

@@ -18,7 +18,8 @@ use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
 /// keys are prefixed with the byte 1.
 const MARK_KEY: [u8; 1] = [0];
 const VERSION: u8 = 1;
-/// The pseudo key that counts changes to the whole table. No real key is empty.
+/// The pseudo key under which a replacement of the whole meta table is counted as a change. It is
+/// empty, so it collides with no real key.
 const WHOLE_TABLE_KEY: &[u8] = b"";
 
 /// One change to the meta group's key-value table.
@@ -62,7 +63,7 @@ struct Marks {
     durable: (u64, Vec<u8>),
 }
 
-fn table_key(key: &[u8]) -> Vec<u8> {
+fn database_key_for_meta_table_key(key: &[u8]) -> Vec<u8> {
     [&[1], key].concat()
 }
 
@@ -111,7 +112,7 @@ impl MetaTable {
         self.first_corruption.get().cloned()
     }
 
-    fn decode_value(&self, key: &[u8], record: &[u8]) -> Result<Vec<u8>, StorageError> {
+    fn decode_value_and_record_corruption(&self, key: &[u8], record: &[u8]) -> Result<Vec<u8>, StorageError> {
         decode_meta_record(key, record).inspect_err(|error| {
             // Ignores the result, because only the first corruption is remembered.
             let _ = self.first_corruption.set(error.to_string());
@@ -120,17 +121,17 @@ impl MetaTable {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.kv.get(Family::Meta, &table_key(key))? {
+        match self.kv.get(Family::Meta, &database_key_for_meta_table_key(key))? {
             None => Ok(None),
-            Some(record) => self.decode_value(key, &record).map(Some),
+            Some(record) => self.decode_value_and_record_corruption(key, &record).map(Some),
         }
     }
 
     /// Returns all pairs whose key begins with `prefix`, in ascending order.
     pub fn scan_by_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, StorageError> {
         let mut pairs = Vec::new();
-        for_each_key_with_prefix(&*self.kv, Family::Meta, &table_key(prefix), |key, record| {
-            pairs.push((key[1..].to_vec(), self.decode_value(&key[1..], record)?));
+        for_each_key_with_prefix(&*self.kv, Family::Meta, &database_key_for_meta_table_key(prefix), |key, record| {
+            pairs.push((key[1..].to_vec(), self.decode_value_and_record_corruption(&key[1..], record)?));
             Ok(())
         })?;
         Ok(pairs)
@@ -153,9 +154,9 @@ impl MetaTable {
         for write in writes {
             match write {
                 MetaWrite::Put { key, value } => {
-                    batch.put(Family::Meta, table_key(key), encode_checksummed_record(VERSION, value));
+                    batch.put(Family::Meta, database_key_for_meta_table_key(key), encode_checksummed_record(VERSION, value));
                 }
-                MetaWrite::Delete { key } => batch.delete(Family::Meta, table_key(key)),
+                MetaWrite::Delete { key } => batch.delete(Family::Meta, database_key_for_meta_table_key(key)),
             }
         }
 
@@ -247,8 +248,8 @@ impl MetaTable {
         self.marks.lock().applied.clone()
     }
 
-    /// Records that `mark`, taken from [`Self::raft_state_to_flush`] before a successful flush, is now
-    /// durable.
+    /// Records that `mark`, the log index and Raft state that [`Self::raft_state_to_flush`]
+    /// returned before a successful flush, is now durable.
     pub(crate) fn record_flushed_raft_state(&self, mark: (u64, Vec<u8>)) {
         let mut marks = self.marks.lock();
         if mark.0 >= marks.durable.0 {
@@ -294,7 +295,7 @@ mod tests {
         assert_eq!(table.applied_index_and_raft_state(), (LogIndex(3), b"m3".to_vec()));
         assert_eq!(table.get(b"b").unwrap(), Some(b"z".to_vec()));
 
-        kv.corrupt_value(Family::Meta, &table_key(b"b"), |v| *v.last_mut().unwrap() ^= 1);
+        kv.corrupt_value(Family::Meta, &database_key_for_meta_table_key(b"b"), |v| *v.last_mut().unwrap() ^= 1);
         assert!(matches!(table.get(b"b"), Err(StorageError::Corrupt { .. })));
     }
 }

@@ -5,10 +5,11 @@ use model::{Labels, MatchOp, Matcher, TenantId};
 use roaring::RoaringBitmap;
 
 use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
-use crate::head::day_of;
+use crate::head::day_number_of_timestamp;
 use crate::index::{IndexError, SeriesIndex};
 
-/// The match operators, indexed by their numbers in the encoding.
+/// The label matcher operators. The index of each is the number that represents it in an encoded
+/// selector.
 const OPERATORS: [MatchOp; 4] = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
 
 /// The series of one or all tenants that satisfy all matchers.
@@ -31,12 +32,13 @@ impl SeriesSelector {
     }
 }
 
-/// Assigns each series a time or duration in ms: the value of the first selector that matches it.
+/// A list of series selectors, each with a time or duration in ms. A series gets the value of the
+/// first selector that matches it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SelectorTable(pub Vec<(SeriesSelector, i64)>);
 
 impl SelectorTable {
-    /// Serializes the selectors and their values into bytes.
+    /// Serializes the series selectors and the time or duration of each into bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (selector, ms) in &self.0 {
@@ -117,7 +119,7 @@ impl SeriesFloors {
         index: &dyn SeriesIndex,
         day: i64,
     ) -> Result<RoaringBitmap, IndexError> {
-        if day >= day_of(self.highest_retention_floor(tenant)) {
+        if day >= day_number_of_timestamp(self.highest_retention_floor(tenant)) {
             return Ok(RoaringBitmap::new());
         }
 
@@ -128,7 +130,7 @@ impl SeriesFloors {
             {
                 let matching = index.select_series(&selector.matchers)? & &undecided;
                 undecided -= &matching;
-                if day < day_of(*floor) {
+                if day < day_number_of_timestamp(*floor) {
                     expired |= matching;
                 }
             }
@@ -154,7 +156,7 @@ impl SeriesFloors {
         let [this, other] = [self, other].map(|floors| {
             floors
                 .selectors_with_retention_floors()
-                .map(|(selector, floor)| (selector, day < day_of(*floor)))
+                .map(|(selector, floor)| (selector, day < day_number_of_timestamp(*floor)))
                 .collect::<Vec<_>>()
         });
         this != other && this.iter().chain(&other).any(|(_, has_expired)| *has_expired)

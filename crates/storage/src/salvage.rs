@@ -1,5 +1,6 @@
-//! Salvages a closed store: reads every record and moves corrupt ones into the quarantine family, so that the rest can be
-//! opened. If blocks of the database are unreadable, the readable data is copied into a new database.
+//! Salvages a closed database: reads every record and moves corrupt ones into a quarantine column
+//! family, so that the rest can be opened. If blocks of the database are unreadable, the readable
+//! data is copied into a new database.
 //!
 //! This is an operator's decision: data that was moved or unreadable is lost to queries, and the report lists it.
 
@@ -20,7 +21,8 @@ use crate::shard::{PageKey, StateRecordKind, classify_shard_state_key, day_file_
 
 /// The batch size in bytes when copying readable records.
 const COPY_BATCH_BYTES: usize = 4 << 20;
-/// The length in bytes of an index key's prefix: retention class, day and shard.
+/// The length in bytes of the prefix of a label index's database key, which identifies the
+/// retention class, day and shard.
 const DAY_PREFIX_LEN: usize = 9;
 
 /// A corrupt record found by a salvage.
@@ -82,10 +84,10 @@ pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, Stora
         std::fs::remove_dir_all(&new_dir).map_err(io_error("remove", &new_dir))?;
     }
     let new = RocksKv::open(&new_dir, &config)?;
-    let gaps = copy_readable_records(&old, &new)?;
+    let gaps = copy_readable_database_records(&old, &new)?;
     old.link_day_files(&new_dir)?;
     let intact_files_dir = sibling_path(".rest");
-    copy_records_from_newer_files(&old, &gaps, &intact_files_dir, &config, &new)?;
+    recover_records_from_intact_database_files(&old, &gaps, &intact_files_dir, &config, &new)?;
     std::fs::remove_dir_all(&intact_files_dir).map_err(io_error("remove", &intact_files_dir))?;
     let salvaged = find_and_quarantine_corrupt_records(
         &new,
@@ -123,7 +125,7 @@ struct UnreadableRange {
 
 /// Calls `visit` for each readable record of a column family in key order. Returns the unreadable
 /// ranges.
-fn scan_readable_records(
+fn scan_readable_database_records(
     kv: &dyn Kv,
     family: Family,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
@@ -164,8 +166,8 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
         cursor.check_iteration_error().is_ok()
     };
 
-    // Try the smallest steps first: increment one byte of the key at a time, starting with the
-    // last.
+    // Look for the nearest readable key first: increment one byte of the start key at a time,
+    // beginning with the last byte.
     for position in (0..=from.len()).rev() {
         let first = from.get(position).map_or(0, |byte| usize::from(*byte) + 1);
         let key_with_byte = |byte: usize| [&from[..position], &[byte as u8]].concat();
@@ -174,8 +176,8 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
             return Some(key_with_byte(high));
         }
 
-        // Longer keys that sort just below the readable key found so far may be readable too.
-        // Binary search determines them byte by byte.
+        // A readable key was found, but longer keys that sort just before it may be readable too.
+        // Find the lowest by a binary search for each further byte.
         let mut key = key_with_byte(high);
         let mut below = key_with_byte(high - 1);
         for _ in 0..from.len().max(16) {
@@ -203,12 +205,12 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
 }
 
 /// Copies all readable records. Returns the unreadable ranges that were skipped.
-fn copy_readable_records(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, UnreadableRange)>, StorageError> {
+fn copy_readable_database_records(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, UnreadableRange)>, StorageError> {
     let mut gaps = Vec::new();
     for family in Family::ALL {
         let mut batch = Batch::default();
         let mut bytes = 0;
-        let unreadable = scan_readable_records(from, family, |key, value| {
+        let unreadable = scan_readable_database_records(from, family, |key, value| {
             bytes += key.len() + value.len();
             batch.put(family, key.to_vec(), value.to_vec());
             if bytes >= COPY_BATCH_BYTES {
@@ -225,10 +227,11 @@ fn copy_readable_records(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, Unre
     Ok(gaps)
 }
 
-/// Copies the records in `gaps` that are stored in files newer than the corrupt ones. A scan always
-/// stops at a corrupt block, but a point lookup succeeds if a newer file has the key. The keys are
-/// listed from a copy of the database without the corrupt files, created in `dir`.
-fn copy_records_from_newer_files(
+/// Copies the records in the unreadable key ranges `gaps` that are stored in database files newer
+/// than the corrupt ones. A scan always stops at a corrupt block, but a point lookup succeeds if a
+/// newer file has the key. The keys are listed from a copy of the database without the corrupt
+/// files, created in `dir`.
+fn recover_records_from_intact_database_files(
     from: &RocksKv,
     gaps: &[(Family, UnreadableRange)],
     dir: &Path,
@@ -245,8 +248,8 @@ fn copy_records_from_newer_files(
             if gap.before.as_deref().is_some_and(|before| key >= before) {
                 break;
             }
-            // If the lookup fails, the record stays lost, because only the corrupt block could show
-            // whether it was overwritten.
+            // If looking the key up in the corrupt database fails, the record is not copied: the
+            // corrupt block may hold a newer value than the intact files.
             if let Ok(Some(value)) = from.get(*family, key) {
                 let mut batch = Batch::default();
                 batch.put(*family, key.to_vec(), value);
@@ -272,8 +275,9 @@ impl Findings {
         self.report.bytes += value.len() as u64;
     }
 
-    /// Reports a corrupt record and, if `should_quarantine` is set, moves it into quarantine.
-    /// Records that the shard requires are not moved.
+    /// Adds a corrupt database record to the salvage report and, if `should_quarantine` is set,
+    /// moves it to the quarantine column family. Records that the shard cannot do without are not
+    /// moved.
     fn add_corrupt_record(
         &mut self,
         (family, key, value): (Family, &[u8], &[u8]),
@@ -322,15 +326,15 @@ pub fn salvage_key_value_store(kv: &dyn Kv, repair: bool) -> Result<SalvageRepor
     find_and_quarantine_corrupt_records(kv, repair, false)
 }
 
-/// Checks all database records and day files for corruption. `has_lost_records` means that the
-/// records that list day files may be missing.
+/// Checks all database records and day files (files with samples of one day) for corruption.
+/// `has_lost_records` means that the database records which register the day files may be missing.
 fn find_and_quarantine_corrupt_records(
     kv: &dyn Kv,
     repair: bool,
     has_lost_records: bool,
 ) -> Result<SalvageReport, StorageError> {
     let mut findings = Findings::default();
-    let gaps = scan_readable_records(kv, Family::Pages, |key, value| {
+    let gaps = scan_readable_database_records(kv, Family::Pages, |key, value| {
         findings.count_checked_record(value);
         if let Err(reason) = verify_page_decodes(value) {
             findings.add_corrupt_record(
@@ -347,7 +351,7 @@ fn find_and_quarantine_corrupt_records(
     find_corrupt_shard_state_records(kv, &mut findings)?;
     find_corrupt_label_index_records(kv, &mut findings)?;
 
-    let gaps = scan_readable_records(kv, Family::Meta, |key, value| {
+    let gaps = scan_readable_database_records(kv, Family::Meta, |key, value| {
         findings.count_checked_record(value);
         if let Err(error) = decode_checksummed_record(1, value) {
             let name = describe_database_record(Family::Meta, key);
@@ -359,8 +363,8 @@ fn find_and_quarantine_corrupt_records(
 
     let Findings { mut report, mut batch, mut files } = findings;
     if has_lost_records || batch.changes.iter().any(|change| change.column_family() == Family::Index) {
-        // Adds a new database record for each day file whose record was lost. Otherwise the file
-        // would be deleted as unused.
+        // Register again each day file (a file with samples of one day) whose database record was
+        // lost. Otherwise the file would be deleted as unused.
         for file @ (shard, day, record) in
             day_file::salvage::find_day_files_missing_from_database(kv, &files)?
         {
@@ -378,7 +382,7 @@ fn find_and_quarantine_corrupt_records(
 
     for file in files {
         report.bytes += file.2.id.size;
-        report.corrupt.extend(day_file::salvage::salvage_file(kv, file, repair)?);
+        report.corrupt.extend(day_file::salvage::verify_and_salvage_day_file(kv, file, repair)?);
     }
     Ok(report)
 }
@@ -388,9 +392,9 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
     let mut without_mark: BTreeSet<u32> = BTreeSet::new();
     let mut sources: BTreeSet<(u32, u32)> = BTreeSet::new();
 
-    // In key order, a shard's Raft state (its mark) comes first, then one record per target (its
-    // sources), then its series.
-    let gaps = scan_readable_records(kv, Family::State, |key, value| {
+    // The scan sees a shard's records in key order: first its Raft state (`Mark`), then one record
+    // per scrape target, then its series.
+    let gaps = scan_readable_database_records(kv, Family::State, |key, value| {
         findings.count_checked_record(value);
         let (name, kind) = classify_shard_state_key(key);
         let shard = key.first_chunk().map_or(0, |shard| u32::from_be_bytes(*shard));
@@ -410,7 +414,7 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
                 sources.insert((shard, source));
             }
             StateRecordKind::Series { shard } => {
-                let source = crate::shard::source_id_of_series_record(value);
+                let source = crate::shard::scrape_source_id_of_series_record(value);
                 if let Some(source) = source.filter(|source| !sources.contains(&(shard, *source))) {
                     findings.add_corrupt_record(record, name, format!("its source {source} is lost"), true);
                 }
@@ -431,7 +435,7 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
 
 fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut lost_days: BTreeSet<Vec<u8>> = BTreeSet::new();
-    let gaps = scan_readable_records(kv, Family::Index, |key, value| {
+    let gaps = scan_readable_database_records(kv, Family::Index, |key, value| {
         findings.count_checked_record(value);
         if let Err(reason) = verify_label_index_record(key, value) {
             lost_days.insert(key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
@@ -461,7 +465,7 @@ fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Res
         lost_days.contains(day) || gaps.iter().any(in_gap)
     };
 
-    scan_readable_records(kv, Family::Index, |key, value| {
+    scan_readable_database_records(kv, Family::Index, |key, value| {
         let is_seal = key.get(DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4) == Some(&[0xff; 4][..])
             && parse_day_file_key(key).is_none();
         if is_seal && decode_checksummed_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN]) {

@@ -14,14 +14,14 @@ const SLICE_NS: u64 = 300_000;
 /// Requests short time slices, so that the calling thread runs soon after it is woken. Threads that
 /// it spawns do not inherit the setting.
 pub fn request_short_time_slices() {
-    if let Err(error) = set_time_slice(SLICE_NS) {
+    if let Err(error) = set_thread_scheduler_time_slice(SLICE_NS) {
         tracing::debug!(%error, "failed to shorten the time slices of a write thread");
     }
 }
 
 #[allow(unsafe_code, reason = "neither the standard library nor rustix has this call")]
-fn set_time_slice(slice_ns: u64) -> io::Result<()> {
-    let mut attributes = scheduling_attributes()?;
+fn set_thread_scheduler_time_slice(slice_ns: u64) -> io::Result<()> {
+    let mut attributes = read_thread_scheduling_attributes()?;
     // Keep a policy or priority set by the operator: with `SCHED_FLAG_RESET_ON_FORK`, new threads
     // would also lose a raised priority.
     if attributes.sched_policy != libc::SCHED_OTHER.cast_unsigned() || attributes.sched_nice < 0 {
@@ -34,7 +34,7 @@ fn set_time_slice(slice_ns: u64) -> io::Result<()> {
 }
 
 #[allow(unsafe_code, reason = "neither the standard library nor rustix has this call")]
-fn scheduling_attributes() -> io::Result<libc::sched_attr> {
+fn read_thread_scheduling_attributes() -> io::Result<libc::sched_attr> {
     // SAFETY: `sched_attr` has only integer fields, so all zeroes is a valid value.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes at most the number of bytes passed, and does not retain the
@@ -54,16 +54,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_slice_is_not_inherited_and_niceness_is_kept() {
+    fn short_scheduler_time_slice_keeps_niceness_and_is_not_inherited_by_new_threads() {
         let slice_and_nice = || {
-            scheduling_attributes()
+            read_thread_scheduling_attributes()
                 .map(|attributes| (attributes.sched_runtime, attributes.sched_nice))
                 .unwrap()
         };
         let nice = rustix::process::nice(3).unwrap();
         let default_slice = slice_and_nice().0;
-        set_time_slice(SLICE_NS).unwrap();
-        // Kernels that ignore the request report a slice of 0.
+        set_thread_scheduler_time_slice(SLICE_NS).unwrap();
+        // Kernels that do not support custom scheduler time slices report a slice of 0.
         assert_eq!(slice_and_nice(), (if default_slice == 0 { 0 } else { SLICE_NS }, nice));
         assert_eq!(std::thread::spawn(slice_and_nice).join().unwrap(), (default_slice, nice));
     }

@@ -30,7 +30,7 @@ impl Default for Totals {
 }
 
 /// Encodes the TSDB status of one shard: its totals, and the series count of each label pair.
-pub(crate) fn encode_shard_status<'a>(
+pub(crate) fn encode_shard_tsdb_status<'a>(
     totals: Totals,
     pairs: impl Iterator<Item = (&'a str, &'a str, u64)>,
 ) -> Vec<u8> {
@@ -88,7 +88,7 @@ impl StatusSum {
         let Totals { series, chunks, min_time, max_time } = self.totals;
         let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
         let by_label = |count: fn(&HashMap<String, u64>) -> usize| {
-            owned(largest_counts(
+            owned(top_entries_by_count(
                 self.labels.iter().map(|(name, values)| (name, count(values) as u64)),
                 limit,
             ))
@@ -99,7 +99,7 @@ impl StatusSum {
             .labels
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |(value, n)| ((name, value), *n)));
-        let pairs = largest_counts(pairs, limit).into_iter();
+        let pairs = top_entries_by_count(pairs, limit).into_iter();
 
         StorageStatus {
             series,
@@ -107,7 +107,7 @@ impl StatusSum {
             chunks,
             min_time,
             max_time,
-            series_by_metric: owned(largest_counts(metrics, limit)),
+            series_by_metric: owned(top_entries_by_count(metrics, limit)),
             values_by_label: by_label(HashMap::len),
             memory_by_label: by_label(|values| values.keys().map(String::len).sum()),
             series_by_pair: pairs.map(|((name, value), n)| (format!("{name}={value}"), n)).collect(),
@@ -117,7 +117,7 @@ impl StatusSum {
 }
 
 /// Returns the `limit` largest counts, largest first. Ties are ordered by name.
-fn largest_counts<T: Ord>(counts: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
+fn top_entries_by_count<T: Ord>(counts: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
     let order = |a: &(T, u64), b: &(T, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
     let mut counts: Vec<_> = counts.collect();
     if limit < counts.len() {

@@ -142,12 +142,12 @@ impl Store {
             write_buffer_bytes: config.write_buffer_bytes,
             compaction_threads: config.compaction_threads,
         };
-        Self::with_kv(Arc::new(RocksKv::open(dir, &rocks)?), config, registry)
+        Self::open_on_key_value_backend(Arc::new(RocksKv::open(dir, &rocks)?), config, registry)
     }
 
     /// Opens a store on the given key-value backend, instead of on a RocksDB directory as
     /// [`Store::open`] does.
-    pub fn with_kv(
+    pub fn open_on_key_value_backend(
         kv: Arc<dyn Kv>,
         config: StoreConfig,
         registry: &mut Registry,
@@ -185,8 +185,8 @@ impl Store {
         self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
     }
 
-    /// Sets the disk space that writing day files may use: `available` bytes, or all `free` bytes
-    /// for rewrites that free space.
+    /// Sets how much disk space may be used for writing day files. Normal writes may use
+    /// `available` bytes; a rewrite that ends up freeing space may use all `free` bytes.
     pub fn set_disk_space(&self, available: u64, free: u64) {
         let space = &self.shared.compaction.space;
         space.available.store(available, Ordering::Relaxed);
@@ -207,9 +207,9 @@ impl Store {
 
     /// Links the day files of the local replica of `shard`, if there is one, into an incoming
     /// snapshot, so that they need not be transferred.
-    pub fn stage_local_day_files(&self, shard: ShardId, incoming: &mut IncomingState) {
+    pub fn link_local_day_files_into_snapshot(&self, shard: ShardId, incoming: &mut IncomingState) {
         let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
-        if let Some(Err(error)) = open.map(|handle| handle.stage_local_day_files(incoming)) {
+        if let Some(Err(error)) = open.map(|handle| handle.reuse_local_day_files_for_incoming_snapshot(incoming)) {
             tracing::warn!(%shard, %error, "failed to reuse local day files; transferring them");
         }
     }
@@ -287,9 +287,9 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces the state of `subject` with the snapshot in `incoming`, whether or not the shard is
-    /// open. A shard's state then belongs to `replica`. Durable on return; must be repeated after a
-    /// crash.
+    /// Replaces the state of `subject` (a shard or the meta table) with the Raft snapshot in
+    /// `incoming`, whether or not the shard is open. A shard's state then belongs to `replica`. The
+    /// result is durable on return; if a crash interrupts the call, it must be repeated.
     pub fn install_snapshot(
         &self,
         subject: Subject,
@@ -304,7 +304,7 @@ impl Store {
                 let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
                 match open {
                     Some(handle) => handle.install_snapshot(replica, incoming),
-                    None => crate::shard::replace_shard_records(&*self.kv, shard, replica, incoming),
+                    None => crate::shard::replace_shard_records_with_snapshot(&*self.kv, shard, replica, incoming),
                 }
             }
         }
@@ -320,7 +320,7 @@ impl Store {
         self.shared.out_of_order.set_out_of_order_window_length(window_ms);
     }
 
-    /// Returns the out-of-order warnings that the local shards recorded as leaders.
+    /// Returns the warnings about out-of-order samples that this node recorded while it led shards.
     pub fn out_of_order_warnings(&self) -> Vec<OrderWarning> {
         self.shared.out_of_order.list_out_of_order_warnings()
     }
@@ -387,7 +387,7 @@ impl Store {
     /// Creates a consistent checkpoint of the database in `dir`, which must not exist, with
     /// everything flushed before this call. The checkpoint shares files with the database, so it is
     /// nearly free and must be on the same file system.
-    pub fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
+    pub fn create_database_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.kv.create_checkpoint(dir)
     }
 

@@ -76,7 +76,8 @@ impl Subject {
     }
 }
 
-/// Packs database records into the pieces of a snapshot.
+/// Packs database records into the pieces (chunks of bytes) in which a snapshot is transferred to
+/// another node.
 pub(crate) struct Packer<'a> {
     sink: &'a mut PieceSink<'a>,
     known_hashes: &'a HashSet<u128>,
@@ -108,8 +109,8 @@ impl<'a> Packer<'a> {
         self.wants_more
     }
 
-    /// Starts a new snapshot section with records of the column family `family`. No snapshot piece
-    /// spans two sections.
+    /// Sends the buffered records and continues the snapshot transfer with the column family
+    /// `family`, so that no transferred piece mixes two column families.
     pub(crate) fn begin_column_family_section(&mut self, family: Family) {
         self.flush_buffered_snapshot_records();
         self.family = family;
@@ -193,8 +194,9 @@ pub struct IncomingState {
     dir: PathBuf,
     subject: Subject,
     staged: HashSet<u128>,
-    /// The hashes of the complete day files, and the [`partially_received_file_hash`] of each partial one
-    /// found when the directory was opened.
+    /// The hashes of the completely received day files (files with samples of one day), and the
+    /// [`partially_received_file_hash`] of each incomplete one found when the staging directory was
+    /// opened.
     files: HashSet<u128>,
     mark: Option<(LogIndex, Vec<u8>)>,
     order: Vec<u128>,
@@ -465,7 +467,7 @@ mod tests {
         packer.begin_column_family_section(Family::Meta);
         packer.add_key_value_to_snapshot(&[1, b'a'], b"xyz");
         packer.finish_snapshot();
-        assert_eq!(pieces[1], example::example_bytes("state piece"));
+        assert_eq!(pieces[1], example::read_example_bytes_from_format_doc("state piece"));
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();

@@ -14,23 +14,25 @@ use std::cmp::Reverse;
 
 use model::NodeId;
 
-/// The number of scrape target buckets.
+/// The number of hash buckets into which scrape targets are grouped for assignment to nodes.
 pub const BUCKETS: usize = 4096;
 
-/// The maximum load of a scraper, in percent of the mean, as far as whole buckets allow.
+/// The maximum scrape load of a node, in percent of the mean. It can be exceeded because a bucket
+/// of targets cannot be split between nodes.
 pub const MAX_LOAD_PERCENT: u64 = 115;
 
 /// The sum to which the loads of all buckets are scaled to give their weights. It is large enough
 /// that idle buckets, which weigh 1, are negligible.
 const TOTAL_WEIGHT: u128 = BUCKETS as u128 * 100;
 
-/// Returns the bucket of the placement key `key`.
-pub fn bucket_of_key(key: u64) -> u16 {
+/// Returns the bucket of scrape targets that the placement key `key` (a hash of the labels) falls
+/// into.
+pub fn scrape_target_bucket_of_placement_key(key: u64) -> u16 {
     (key >> 52) as u16
 }
 
-/// Returns the rendezvous hash of `bucket` and `node`. A bucket prefers the node with the highest
-/// score.
+/// Returns the rendezvous hash of a bucket of scrape targets and `node`. A bucket prefers the node
+/// with the highest hash.
 fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
     // Mix the bucket and the node id with the output function of splitmix64.
     let mut mixed = (bucket as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
@@ -39,14 +41,15 @@ fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
     (mixed ^ (mixed >> 31), node)
 }
 
-/// Returns the node with the highest rendezvous hash for `bucket`, or `None` if `nodes` is empty.
-pub fn preferred_node(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
+/// Returns the node with the highest rendezvous hash for a bucket of scrape targets, or `None` if
+/// `nodes` is empty.
+pub fn preferred_scraper_for_target_bucket(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
     nodes.iter().copied().max_by_key(|node| rendezvous_score(usize::from(bucket), *node))
 }
 
-/// Returns the owner of each bucket, given the previous owners (initially empty) and the load of
-/// each bucket in any unit. A missing load counts as zero. Returns an empty list if `nodes` is
-/// empty.
+/// Returns the node that scrapes each bucket of targets, given the previous owners (initially
+/// empty) and the scrape load of each bucket in any unit. A missing load counts as zero. Returns an
+/// empty list if `nodes` is empty.
 pub fn assign_target_buckets_to_nodes(
     previous_owners: &[NodeId],
     nodes: &[NodeId],
@@ -85,12 +88,13 @@ pub fn assign_target_buckets_to_nodes(
     assignment.owners.iter().map(|owner| nodes[*owner]).collect()
 }
 
-/// An assignment of buckets under construction. Owners are indexes into `nodes`.
+/// An assignment of scrape target buckets to nodes that is being computed. Owners are indexes into
+/// `nodes`.
 struct Assignment<'a> {
     nodes: &'a [NodeId],
     weights: Vec<u64>,
     owners: Vec<usize>,
-    /// The total weight of each node's buckets.
+    /// For each node, the total weight (scaled scrape load) of the target buckets assigned to it.
     node_weights: Vec<u64>,
     mean_weight: u64,
     max_weight: u64,
@@ -145,8 +149,8 @@ impl<'a> Assignment<'a> {
             let gain = |bucket: usize| self.weights[bucket].min(gap.saturating_sub(self.weights[bucket]));
             let owned = (0..BUCKETS).filter(|bucket| self.owners[*bucket] == from);
             let best = owned.max_by_key(|bucket| (gain(*bucket), Reverse(*bucket)));
-            // Stop if the best move gains next to nothing: when whole buckets cannot be divided
-            // more evenly, moving empty buckets is pointless.
+            // Stop rebalancing if even the best move of a target bucket barely narrows the load gap
+            // between the two nodes; otherwise empty buckets would be moved for no benefit.
             let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else { return };
             self.node_weights[from] -= self.weights[bucket];
             self.assign_target_bucket(bucket, to);
@@ -169,7 +173,7 @@ mod tests {
     }
 
     /// Returns the highest load of any node, as a multiple of the mean.
-    fn max_relative_load(owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> f64 {
+    fn max_node_load_relative_to_mean(owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> f64 {
         let node_load = |node: &NodeId| {
             (0..BUCKETS).filter(|index| owners[*index] == *node).map(|index| loads[index]).sum::<u64>()
         };
@@ -182,13 +186,13 @@ mod tests {
         let mut loads = vec![0; BUCKETS];
         for target in 0..targets {
             let key = (target + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            loads[usize::from(bucket_of_key(key ^ key << 31))] += 500;
+            loads[usize::from(scrape_target_bucket_of_placement_key(key ^ key << 31))] += 500;
         }
         loads
     }
 
     #[test]
-    fn load_is_bounded_and_adding_or_removing_a_node_moves_only_its_share() {
+    fn scrape_load_is_bounded_and_adding_or_removing_a_node_moves_only_its_share() {
         for targets in [100, 1000, 10_000] {
             let loads = random_target_bucket_loads(targets);
             for n in [1, 2, 3, 4, 7, 12] {
@@ -202,7 +206,7 @@ mod tests {
                     // Allow one target above the load bound, because a single target cannot be
                     // split between nodes.
                     let bound = 1.16 + nodes.len() as f64 / targets as f64;
-                    let max_load = max_relative_load(owners, nodes, &loads);
+                    let max_load = max_node_load_relative_to_mean(owners, nodes, &loads);
                     assert!(max_load <= bound, "{targets} targets, {} nodes: {max_load}", nodes.len());
                 }
 
@@ -226,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn few_targets_are_divided_as_evenly_as_possible() {
+    fn few_scrape_targets_are_divided_among_nodes_as_evenly_as_possible() {
         for targets in [3, 10, 12] {
             let loads = random_target_bucket_loads(targets);
             let three = scrambled_node_ids(0..3);
@@ -250,7 +254,8 @@ mod tests {
         let mut loads = random_target_bucket_loads(3000);
         let before = assign_target_buckets_to_nodes(&[], &three, &loads);
 
-        // One node's load grows by a tenth, which is within the bound.
+        // One node's scrape load grows by a tenth, which is within the allowed imbalance, so no
+        // target moves.
         let mut heavier = loads.clone();
         (0..BUCKETS)
             .filter(|index| before[*index] == three[0])
@@ -259,11 +264,11 @@ mod tests {
 
         (0..BUCKETS).filter(|index| before[*index] == three[0]).for_each(|index| loads[index] *= 2);
         let after = assign_target_buckets_to_nodes(&before, &three, &loads);
-        assert!(max_relative_load(&after, &three, &loads) <= 1.16);
+        assert!(max_node_load_relative_to_mean(&after, &three, &loads) <= 1.16);
         assert!(moved_load_fraction(&before, &after, &loads) < 0.2);
 
         for bucket in 0..BUCKETS as u16 {
-            assert_eq!(preferred_node(bucket, &[]), None);
+            assert_eq!(preferred_scraper_for_target_bucket(bucket, &[]), None);
         }
     }
 }

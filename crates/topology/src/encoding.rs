@@ -11,29 +11,29 @@ use crate::TopologyError;
 use crate::shard_map::{KeyRange, MapVersion, ShardMap};
 
 /// Encodes `map` as a sequence of varints, in the format described in the module documentation.
-pub fn encode(map: &ShardMap) -> Vec<u8> {
+pub fn encode_shard_map(map: &ShardMap) -> Vec<u8> {
     let mut out = Vec::new();
-    varint::push(&mut out, map.epoch().0);
-    varint::push(&mut out, u64::from(map.placement_key_version()));
-    varint::push(&mut out, map.versions().len() as u64);
+    varint::push_varint(&mut out, map.epoch().0);
+    varint::push_varint(&mut out, u64::from(map.placement_key_version()));
+    varint::push_varint(&mut out, map.versions().len() as u64);
 
     for version in map.versions() {
         let day = version.valid_from_day();
-        varint::push(&mut out, varint::zigzag(day));
-        varint::push(&mut out, version.key_ranges().len() as u64);
+        varint::push_varint(&mut out, varint::zigzag(day));
+        varint::push_varint(&mut out, version.key_ranges().len() as u64);
         let mut previous = 0;
         for range in version.key_ranges() {
-            varint::push(&mut out, range.first - previous);
-            varint::push(&mut out, u64::from(range.shard.0));
+            varint::push_varint(&mut out, range.first - previous);
+            varint::push_varint(&mut out, u64::from(range.shard.0));
             previous = range.first;
         }
     }
     out
 }
 
-/// Decodes a shard map from the output of [`encode`]. Fails if the input is truncated, has trailing
+/// Decodes a shard map from the output of [`encode_shard_map`]. Fails if the input is truncated, has trailing
 /// bytes or does not describe a valid map.
-pub fn decode(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
+pub fn decode_shard_map(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     let mut offset = 0;
     let epoch = Epoch(read_varint(bytes, &mut offset)?);
     let scheme = read_varint_u32(bytes, &mut offset)?;
@@ -65,7 +65,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
 
 fn read_varint(bytes: &[u8], offset: &mut usize) -> Result<u64, TopologyError> {
     let rest = bytes.get(*offset..).unwrap_or_default();
-    let (value, length) = varint::read(rest).map_err(|_| TopologyError::Corrupt(*offset))?;
+    let (value, length) = varint::read_varint(rest).map_err(|_| TopologyError::Corrupt(*offset))?;
     *offset += length;
     Ok(value)
 }
@@ -81,29 +81,29 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn encoding_is_stable() {
-        let bytes = encode(&ShardMap::new_with_equal_key_ranges(2));
+    fn shard_map_encoding_matches_known_bytes() {
+        let bytes = encode_shard_map(&ShardMap::new_with_equal_key_ranges(2));
         let day = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         let half = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x01];
         let expected = [&[1, 1, 1][..], &day, &[2, 0, 1], &half, &[2]].concat();
         assert_eq!(bytes, expected);
-        assert_eq!(decode(&bytes), Ok(ShardMap::new_with_equal_key_ranges(2)));
+        assert_eq!(decode_shard_map(&bytes), Ok(ShardMap::new_with_equal_key_ranges(2)));
     }
 
     #[test]
-    fn truncated_and_trailing_bytes_are_rejected() {
-        let bytes = encode(&ShardMap::new_with_equal_key_ranges(3));
+    fn shard_map_with_truncated_or_trailing_bytes_is_rejected() {
+        let bytes = encode_shard_map(&ShardMap::new_with_equal_key_ranges(3));
         for cut in 0..bytes.len() {
-            assert!(decode(&bytes[..cut]).is_err(), "cut at {cut}");
+            assert!(decode_shard_map(&bytes[..cut]).is_err(), "cut at {cut}");
         }
-        assert_eq!(decode(&[&bytes[..], &[0]].concat()), Err(TopologyError::TrailingBytes(1)));
+        assert_eq!(decode_shard_map(&[&bytes[..], &[0]].concat()), Err(TopologyError::TrailingBytes(1)));
     }
 
     proptest! {
         #[test]
-        fn decoding_garbage_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            if let Ok(map) = decode(&bytes) {
-                prop_assert_eq!(decode(&encode(&map)), Ok(map));
+        fn decoding_random_bytes_as_a_shard_map_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(map) = decode_shard_map(&bytes) {
+                prop_assert_eq!(decode_shard_map(&encode_shard_map(&map)), Ok(map));
             }
         }
     }

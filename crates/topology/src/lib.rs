@@ -18,7 +18,7 @@ pub mod shard_map;
 pub mod space;
 
 pub use placement::{
-    Placement, SourceKey, compute_series_placement, metric_metadata_placement_key, placement_key, source_key,
+    Placement, SourceKey, compute_shard_and_scrape_source_keys, metric_metadata_placement_key, placement_key, scrape_source_key_of_series,
 };
 pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of_timestamp};
 
@@ -34,10 +34,11 @@ pub enum TopologyError {
     /// The map uses a placement scheme that this build does not support.
     #[error("unknown placement scheme {0}, this binary supports {known}", known = shard_map::SCHEME)]
     UnknownScheme(u32),
-    /// The list of versions is empty, is not ascending, or does not start at day `i64::MIN`.
+    /// The shard map's list of versions is empty, is not ascending by first day, or does not start
+    /// at day `i64::MIN`.
     #[error("shard map version {0} is out of order")]
     VersionOrder(usize),
-    /// The ranges of a version do not begin at key 0 or are not strictly ascending.
+    /// The key ranges of a shard map version do not begin at key 0 or are not strictly ascending.
     #[error("key range {range} of shard map version {version} is out of order")]
     RangeOrder {
         /// The index of the shard map version that has the invalid range.

@@ -12,7 +12,8 @@ use model::{NodeId, ShardId};
 use crate::replicas::Site;
 use crate::space::Space;
 
-/// A balancing move must narrow the load gap by at least this fraction of the mean node load.
+/// A replica move for load balancing must narrow the load difference between the two nodes by at
+/// least this fraction of the mean node load.
 const BALANCE_TOLERANCE: f64 = 0.1;
 
 /// Whether a node can receive and keep replicas.
@@ -31,10 +32,11 @@ pub enum NodeCapacity {
 /// The placement of one shard's replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ShardReplicas {
-    /// The nodes with a replica that is not leaving.
+    /// The nodes with a replica of the shard, except those whose replica is being moved away.
     pub nodes: BTreeSet<NodeId>,
-    /// The nodes whose replica is removed once its replacement has arrived. Until then, only lost
-    /// replicas of the shard are replaced. A leaving node may be chosen to keep its replica.
+    /// The nodes whose replica is being moved away, and is removed once its replacement has
+    /// arrived. Until then, the only further change to the shard is replacing lost replicas, for
+    /// which one of these nodes may be chosen and so keep its replica.
     pub leaving: BTreeSet<NodeId>,
     /// Whether the shard has no leader, in which case its membership cannot change.
     pub is_leaderless: bool,
@@ -76,7 +78,8 @@ pub struct Layout {
     pub incoming_transfers: BTreeMap<NodeId, usize>,
     /// The maximum number of concurrent transfers to one node.
     pub max_incoming_transfers: usize,
-    /// The sizes of nodes and shards. With `None`, planning ignores disk space.
+    /// The disk space of the nodes and the sizes of the shards. With `None`, replica moves are
+    /// planned without regard to disk space.
     pub space: Option<Space>,
 }
 
@@ -132,8 +135,8 @@ impl Layout {
         self.incoming_transfers.get(&node).copied().unwrap_or(0) < self.max_incoming_transfers
     }
 
-    /// Whether `node` is open and has space for `shard`. A node that still holds a leaving replica
-    /// needs no extra space.
+    /// Whether `node` accepts new replicas and has disk space for one of `shard`. It needs no extra
+    /// space if it still holds a replica of the shard that is being moved away.
     pub fn can_accept_replica(&self, shard: ShardId, node: NodeId) -> bool {
         let holds_replica = self.shards.get(&shard).is_some_and(|replicas| replicas.leaving.contains(&node));
 
@@ -179,8 +182,9 @@ impl Layout {
             && usable.count() >= self.replication_factor
     }
 
-    /// Picks nodes for all missing replicas of `shard`. Returns `None` rather than a partial
-    /// result, because two voters are less available than one.
+    /// Picks nodes for all missing replicas of `shard`. Returns `None` unless all can be placed,
+    /// because a Raft group with two voters needs both for a quorum, and so is less available than
+    /// one with a single voter.
     fn pick_targets_for_missing_replicas(&self, shard: ShardId) -> Option<Vec<NodeId>> {
         let loads = self.node_loads();
         let mut nodes = self.shards.get(&shard)?.nodes.clone();
@@ -227,8 +231,8 @@ impl Layout {
         })
     }
 
-    /// Returns the shards that need a new replica for which no node in the best zones is known to
-    /// have space.
+    /// Returns the shards that need a new replica, but for which no node is known to have disk
+    /// space in the zones with the fewest of the shard's replicas.
     pub fn shards_waiting_for_space(&self) -> Vec<ShardId> {
         let waiting = self.shards.iter().filter(|(shard, replicas)| {
             if self.lacks_replicas(replicas) {
@@ -266,8 +270,8 @@ impl Layout {
         in_use.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len()
     }
 
-    /// Returns the replicated shards that have a quorum in one of several zones, and so fail with
-    /// that zone.
+    /// Returns the replicated shards that have a quorum of their replicas in a single zone although
+    /// the cluster has several, and so become unavailable if that zone fails.
     pub fn shards_with_quorum_in_one_zone(&self) -> Vec<ShardId> {
         if self.zone_count() < 2 {
             return Vec::new();
@@ -369,7 +373,7 @@ impl Layout {
             }
 
             let to = self.pick_move_target(*shard, from, &loads)?;
-            let others = without_node(&replicas.nodes, from);
+            let others = node_set_excluding(&replicas.nodes, from);
             let improves_spread =
                 self.replicas_in_same_zone(to, &others) < self.replicas_in_same_zone(from, &others);
             improves_spread.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
@@ -401,7 +405,7 @@ impl Layout {
                         && !(replicas.is_moving() || replicas.is_leaderless)
                         && replicas.weight + tolerance < gap
                         && self.can_accept_replica(**shard, *to);
-                    let others = || without_node(&replicas.nodes, *from);
+                    let others = || node_set_excluding(&replicas.nodes, *from);
                     fits && self.replicas_in_same_zone(*to, &others())
                         <= self.replicas_in_same_zone(*from, &others())
                 });
@@ -441,15 +445,15 @@ impl Layout {
         }
     }
 
-    /// Returns the changes that may start now, and marks them as in progress in the layout. These
-    /// are the required changes, plus balancing moves if `allow_balancing` is set and no node is
-    /// closed.
+    /// Returns the replica changes that may start now, and marks them as in progress in the layout.
+    /// These are the required changes, plus load balancing moves if `allow_balancing` is set and no
+    /// node is temporarily closed to new replicas.
     pub fn start_replica_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
         let is_healthy = self.nodes.values().all(|(_, capacity)| *capacity != NodeCapacity::Closed);
         let mut started = Vec::new();
 
-        // The loop ends because moving shards are skipped, and each lost replica is replaced only
-        // once.
+        // Two iterations per shard suffice, because a shard with a move in progress is skipped, and
+        // each lost replica is replaced only once.
         for _ in 0..self.shards.len() * 2 {
             let mut next = self.next_required_replica_changes();
             if next.is_empty() && allow_balancing && is_healthy {
@@ -477,7 +481,8 @@ impl Layout {
         }
 
         let mut plan = Vec::new();
-        // Every step makes progress, so this bound is only a safeguard against an endless loop.
+        // Planning ends by itself, because every replica change improves the layout. This limit is
+        // only a safeguard against an endless loop.
         let max_changes = self.shards.len() * self.nodes.len() + 1;
         while plan.len() < max_changes {
             let mut next = self.next_required_replica_changes();
@@ -527,7 +532,7 @@ impl Layout {
     }
 }
 
-fn without_node(nodes: &BTreeSet<NodeId>, excluded: NodeId) -> BTreeSet<NodeId> {
+fn node_set_excluding(nodes: &BTreeSet<NodeId>, excluded: NodeId) -> BTreeSet<NodeId> {
     nodes.iter().copied().filter(|node| *node != excluded).collect()
 }
 
@@ -538,7 +543,7 @@ mod tests {
 
     /// Builds a layout with nodes 1, 2, … in `zones` and `factor` replicas per shard, placed as in
     /// a new cluster.
-    fn initial_layout(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
+    fn build_initial_replica_layout(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
         let sites: Vec<Site> = (1..)
             .zip(zones)
             .map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() })
@@ -564,7 +569,7 @@ mod tests {
         layout
     }
 
-    fn add_node(layout: &mut Layout, node: u64, zone: &str) {
+    fn add_node_to_replica_layout(layout: &mut Layout, node: u64, zone: &str) {
         let site = Site { node: NodeId(node), zone: zone.to_owned() };
         layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
@@ -581,12 +586,12 @@ mod tests {
             for seed in 0..4_u64 {
                 // Some shards are five times as large as others.
                 let weights: Vec<u64> = (0..64).map(|n| 100 + (n * 7919 + seed * 104_729) % 400).collect();
-                let mut layout = initial_layout(&vec![""; count], &weights, 3);
+                let mut layout = build_initial_replica_layout(&vec![""; count], &weights, 3);
                 // Balance the replicas by shard size first, as a running cluster would have done.
                 layout = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
                 assert_eq!(layout.clone().plan_all_replica_changes(), [], "the layout is balanced");
 
-                add_node(&mut layout, 100, "");
+                add_node_to_replica_layout(&mut layout, 100, "");
                 let plan = layout.clone().plan_all_replica_changes();
                 let moved: f64 = plan.iter().map(|change| layout.shards[&change.shard].weight).sum();
                 assert!(moved / 3.0 <= 1.2 / count as f64, "{count} nodes, seed {seed}: {moved}");
@@ -603,8 +608,8 @@ mod tests {
     }
 
     #[test]
-    fn shards_with_fewest_replicas_move_first_and_no_move_is_wasted() {
-        let mut layout = initial_layout(&[""; 6], &[1; 12], 3);
+    fn replicas_of_lost_nodes_move_first_and_no_move_is_wasted() {
+        let mut layout = build_initial_replica_layout(&[""; 6], &[1; 12], 3);
         layout.nodes.get_mut(&NodeId(1)).unwrap().1 = NodeCapacity::Drained;
         layout.nodes.get_mut(&NodeId(2)).unwrap().1 = NodeCapacity::Lost;
 
@@ -632,7 +637,7 @@ mod tests {
         // With one of four nodes lost, there is a target for its replica. If the spare node is lost
         // too, there is none.
         for (capacity, has_target) in [(NodeCapacity::Open, true), (NodeCapacity::Lost, false)] {
-            let mut few = initial_layout(&[""; 4], &[1], 3);
+            let mut few = build_initial_replica_layout(&[""; 4], &[1], 3);
             let replica_nodes = few.shards[&ShardId(1)].nodes.clone();
             few.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
             let spare = few.nodes.keys().copied().find(|node| !replica_nodes.contains(node)).unwrap();
@@ -640,9 +645,10 @@ mod tests {
             assert_eq!(!few.next_required_replica_changes().is_empty(), has_target);
         }
 
-        // If a replica is lost during a move, the node that the shard is leaving is chosen as the
-        // target again. A shard without a leader gets no changes.
-        let mut lost = initial_layout(&[""; 5], &[1], 3);
+        // If a shard loses a replica while another of its replicas is being moved, the source node
+        // of that move is chosen to host the replacement. A shard without a leader gets no replica
+        // changes.
+        let mut lost = build_initial_replica_layout(&[""; 5], &[1], 3);
         let replica_nodes = lost.shards[&ShardId(1)].nodes.clone();
         lost.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
         let replicas = lost.shards.get_mut(&ShardId(1)).unwrap();
@@ -658,18 +664,18 @@ mod tests {
     }
 
     #[test]
-    fn incoming_transfers_per_node_are_limited() {
-        let mut layout = initial_layout(&[""; 3], &[1; 12], 3);
-        add_node(&mut layout, 4, "");
+    fn concurrent_replica_transfers_to_a_node_are_limited() {
+        let mut layout = build_initial_replica_layout(&[""; 3], &[1; 12], 3);
+        add_node_to_replica_layout(&mut layout, 4, "");
         assert_eq!(layout.start_replica_changes(false), []);
         assert_eq!(layout.start_replica_changes(true).len(), 2);
         assert_eq!(layout.start_replica_changes(true), []);
     }
 
     #[test]
-    fn zone_spread_precedes_load_and_surplus_replicas_leave_drained_nodes() {
-        let mut layout = initial_layout(&["a", "a", "b"], &[1; 6], 3);
-        add_node(&mut layout, 4, "c");
+    fn replica_placement_prefers_zone_spread_to_load_and_drops_surplus_from_drained_nodes() {
+        let mut layout = build_initial_replica_layout(&["a", "a", "b"], &[1; 6], 3);
+        add_node_to_replica_layout(&mut layout, 4, "c");
         let spread_out = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
         for replicas in spread_out.shards.values() {
             assert!(
@@ -698,7 +704,7 @@ mod tests {
 
     /// Returns a copy of `layout` with 100 bytes per shard, and with the disk capacity `capacity`
     /// and the size limit `limit` on every node.
-    fn layout_with_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
+    fn replica_layout_with_disk_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
         let empty = NodeSpace { used: 0, capacity, limit, headroom: HEADROOM };
         let mut space = Space {
             nodes: layout.nodes.keys().map(|node| (*node, empty)).collect(),
@@ -707,14 +713,14 @@ mod tests {
         for (shard, replicas) in &layout.shards {
             replicas.nodes.iter().for_each(|node| space.reserve_replica_space(*shard, *node));
         }
-        space.cap_headroom_at_that_of_fullest_node();
+        space.allow_nodes_to_match_fullest_node();
         Layout { space: Some(space), ..layout.clone() }
     }
 
     #[test]
     fn replica_move_waits_until_a_node_in_its_zone_can_receive_it() {
         for capacity in [NodeCapacity::Drained, NodeCapacity::Lost] {
-            let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 24], 3);
+            let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 24], 3);
             set_node_capacity(&mut layout, 1, capacity);
             set_node_capacity(&mut layout, 4, NodeCapacity::Closed);
             assert_eq!(layout.start_replica_changes(false), []);
@@ -729,16 +735,16 @@ mod tests {
     }
 
     #[test]
-    fn repair_counts_moves_in_flight_and_keeps_headroom() {
+    fn replacing_lost_replicas_reserves_disk_space_for_running_moves_and_headroom() {
         // Each node holds four replicas of 100 bytes, so it starts with 400 bytes in use.
-        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
+        let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
         set_node_capacity(&mut layout, 3, NodeCapacity::Lost);
         set_node_capacity(&mut layout, 6, NodeCapacity::Lost);
 
         for (capacity, limit, moves) in
             [(9000, Some(500), 0), (9000, Some(600), 4), (520, None, 0), (600, None, 4), (9000, None, 8)]
         {
-            let mut layout = layout_with_sizes(&layout, capacity, limit);
+            let mut layout = replica_layout_with_disk_sizes(&layout, capacity, limit);
             assert_eq!(layout.start_replica_changes(true).len(), moves, "{capacity} {limit:?}");
             assert_eq!(layout.shards_waiting_for_space().len(), 8 - moves);
             assert_eq!(layout.shards_with_quorum_in_one_zone().len(), moves);
@@ -746,10 +752,10 @@ mod tests {
     }
 
     #[test]
-    fn unknown_sizes_count_as_no_space() {
-        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
+    fn replica_moves_wait_while_node_or_shard_sizes_are_unknown() {
+        let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
         set_node_capacity(&mut layout, 1, NodeCapacity::Lost);
-        let Space { nodes, shards } = layout_with_sizes(&layout, 9000, None).space.unwrap();
+        let Space { nodes, shards } = replica_layout_with_disk_sizes(&layout, 9000, None).space.unwrap();
 
         for space in [Space { nodes, ..Space::default() }, Space { shards, ..Space::default() }] {
             layout.space = Some(space);
@@ -760,35 +766,35 @@ mod tests {
 
     #[test]
     fn replicas_move_to_an_empty_node_even_at_the_size_limit() {
-        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
-        add_node(&mut layout, 4, "a");
-        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 4);
+        let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
+        add_node_to_replica_layout(&mut layout, 4, "a");
+        assert_eq!(replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 4);
 
         set_node_capacity(&mut layout, 1, NodeCapacity::Drained);
-        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 8);
+        assert_eq!(replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 8);
     }
 
     #[test]
-    fn a_higher_replication_factor_waits_for_space() {
+    fn raising_the_replication_factor_adds_only_replicas_that_fit_on_disk() {
         let layout =
-            Layout { replication_factor: 3, ..initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1) };
-        assert_eq!(layout_with_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
+            Layout { replication_factor: 3, ..build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1) };
+        assert_eq!(replica_layout_with_disk_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
 
-        let mut layout = layout_with_sizes(&layout, 9000, Some(500));
+        let mut layout = replica_layout_with_disk_sizes(&layout, 9000, Some(500));
         assert_eq!(layout.add_missing_replicas().len(), 6);
         assert_eq!(layout.shards_waiting_for_space().len(), 3);
     }
 
     #[test]
-    fn rejected_drain_reports_the_reason() {
-        let layout = initial_layout(&["a", "b", "c", "c"], &[1; 4], 3);
+    fn rejected_node_drain_reports_too_few_zones_or_nodes() {
+        let layout = build_initial_replica_layout(&["a", "b", "c", "c"], &[1; 4], 3);
         assert!(
             layout.drain_rejection_reason(NodeId(1), false).unwrap().contains("in 3 zones and would be in 2")
         );
         assert_eq!(layout.drain_rejection_reason(NodeId(1), true), None);
         assert_eq!(layout.drain_rejection_reason(NodeId(4), false), None);
 
-        let three = initial_layout(&[""; 3], &[1], 3);
+        let three = build_initial_replica_layout(&[""; 3], &[1], 3);
         assert!(
             three
                 .drain_rejection_reason(NodeId(1), true)

@@ -1,6 +1,6 @@
-//! Maps labels to the placement key (which selects the shard) and the source key (which selects the
-//! rows). The hash, xxh3 of length-prefixed parts, must never change. The golden values in the
-//! tests guard it.
+//! Maps the labels of a series to its placement key, which selects the shard, and its source key,
+//! which selects the group of series (usually one scrape target) that it is stored with. The hash,
+//! xxh3 of length-prefixed parts, must never change. The golden values in the tests guard it.
 //!
 //! | series | high 40 bits of the key | low 24 bits |
 //! |---|---|---|
@@ -16,7 +16,8 @@ use model::labels::push_label_pair;
 use model::{Labels, METRIC_NAME, TenantId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// The number of low bits of a placement key that distinguish the series of one target.
+/// The number of low bits of a placement key (the hash that selects a series' shard) that
+/// distinguish the series of one scrape target.
 pub const LOW_BITS: u32 = 24;
 
 /// The first byte of each hash input, which keeps the inputs of different kinds of hashes distinct.
@@ -37,10 +38,11 @@ mod domain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SourceKey(pub u128);
 
-/// The placement key and the source key of one series.
+/// The hashes that locate one series: its placement key, which selects the shard, and the key of
+/// its source (usually a scrape target).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The placement key, as passed to [`crate::ShardMap::route_sample`].
+    /// The hash that selects the series' shard, as passed to [`crate::ShardMap::route_sample`].
     pub key: u64,
     /// The key of the source that the series belongs to, which is usually its scrape target.
     pub source: SourceKey,
@@ -48,17 +50,18 @@ pub struct Placement {
 
 /// Returns the placement key, which selects the shard, of the series with `labels` in `tenant`.
 pub fn placement_key(tenant: &TenantId, labels: &Labels) -> u64 {
-    compute_series_placement(tenant, labels).key
+    compute_shard_and_scrape_source_keys(tenant, labels).key
 }
 
 /// Returns the key of the source (usually a scrape target) that the series with `labels` in
 /// `tenant` belongs to.
-pub fn source_key(tenant: &TenantId, labels: &Labels) -> SourceKey {
-    compute_series_placement(tenant, labels).source
+pub fn scrape_source_key_of_series(tenant: &TenantId, labels: &Labels) -> SourceKey {
+    compute_shard_and_scrape_source_keys(tenant, labels).source
 }
 
-/// Computes the placement key and the source of a series in one pass.
-pub fn compute_series_placement(tenant: &TenantId, labels: &Labels) -> Placement {
+/// Computes in one pass the key that selects the shard of a series and the key of its source
+/// (usually a scrape target).
+pub fn compute_shard_and_scrape_source_keys(tenant: &TenantId, labels: &Labels) -> Placement {
     let mut job = "";
     let mut instance = "";
     let mut rest = Vec::with_capacity(labels.as_bytes().len() + 16);
@@ -74,10 +77,10 @@ pub fn compute_series_placement(tenant: &TenantId, labels: &Labels) -> Placement
 
     if instance.is_empty() {
         let key = placement_key_without_instance(tenant, job, &rest[1..]);
-        return Placement { key, source: source_key_without_instance(tenant, job, key) };
+        return Placement { key, source: storage_group_key_for_series_without_instance(tenant, job, key) };
     }
 
-    let target = target_hash(tenant, job, instance);
+    let target = hash_tenant_job_and_instance(tenant, job, instance);
     let low = xxh3_64(&rest) >> (64 - LOW_BITS);
     Placement { key: target_key_prefix(target) | low, source: SourceKey(target) }
 }
@@ -85,7 +88,7 @@ pub fn compute_series_placement(tenant: &TenantId, labels: &Labels) -> Placement
 /// Returns the first and last placement key that series of the target (tenant, `job`, `instance`)
 /// can have. `instance` must not be empty; `job` is empty for series without that label.
 pub fn target_key_range(tenant: &TenantId, job: &str, instance: &str) -> (u64, u64) {
-    let first = target_key_prefix(target_hash(tenant, job, instance));
+    let first = target_key_prefix(hash_tenant_job_and_instance(tenant, job, instance));
     (first, first | ((1 << LOW_BITS) - 1))
 }
 
@@ -100,7 +103,7 @@ fn target_key_prefix(target: u128) -> u64 {
     ((target >> 64) as u64) >> LOW_BITS << LOW_BITS
 }
 
-fn target_hash(tenant: &TenantId, job: &str, instance: &str) -> u128 {
+fn hash_tenant_job_and_instance(tenant: &TenantId, job: &str, instance: &str) -> u128 {
     let mut bytes = Vec::with_capacity(8 + tenant.as_str().len() + job.len() + instance.len());
     bytes.push(domain::TARGET);
     push_label_pair(&mut bytes, tenant.as_str(), job);
@@ -118,7 +121,7 @@ fn placement_key_without_instance(tenant: &TenantId, job: &str, rest: &[u8]) -> 
     xxh3_64(&bytes)
 }
 
-fn source_key_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
+fn storage_group_key_for_series_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
     let top = (key >> 56) as u8;
     let mut bytes = vec![domain::SOURCE_WITHOUT_INSTANCE, top];
     push_label_pair(&mut bytes, tenant.as_str(), job);
@@ -148,10 +151,10 @@ mod tests {
     /// Do not change these golden hashes: already stored data would be looked up in the wrong shard
     /// or source.
     #[test]
-    fn hashes_match_golden_values() {
+    fn series_placement_hashes_match_golden_values() {
         let check = |tenant_name: &str, text: &str, expected: &str| {
             let Placement { key, source } =
-                compute_series_placement(&tenant_id(tenant_name), &parse_labels(text));
+                compute_shard_and_scrape_source_keys(&tenant_id(tenant_name), &parse_labels(text));
             assert_eq!(format!("{key:016x} {:032x}", source.0), expected, "{tenant_name} {text}");
         };
         check("anonymous", "", "affdc09c28bebfb5 af35254704bd1a9e491fa00c4f95fa18");
@@ -189,15 +192,15 @@ mod tests {
 
     #[test]
     fn series_of_a_target_have_adjacent_keys_and_share_a_source() {
-        let a = compute_series_placement(
+        let a = compute_shard_and_scrape_source_keys(
             &TenantId::anonymous(),
             &parse_labels("__name__=up,instance=a:80,job=api"),
         );
-        let b = compute_series_placement(
+        let b = compute_shard_and_scrape_source_keys(
             &TenantId::anonymous(),
             &parse_labels("__name__=x,instance=a:80,job=api,code=500,path=/"),
         );
-        let c = compute_series_placement(
+        let c = compute_shard_and_scrape_source_keys(
             &TenantId::anonymous(),
             &parse_labels("__name__=up,instance=b:80,job=api"),
         );
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_quantiles_and_both_sides_of_a_ratio_share_a_key() {
+    fn series_differing_only_in_name_le_or_quantile_share_a_shard_placement_key() {
         for target in ["instance=a:80,job=api,", "job=api,", ""] {
             let bucket = placement_key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
             assert_eq!(
@@ -237,7 +240,7 @@ mod tests {
     #[test]
     fn tenant_job_and_instance_are_delimited_in_the_hash() {
         let placement = |tenant_name: &str, text: &str| {
-            compute_series_placement(&tenant_id(tenant_name), &parse_labels(text))
+            compute_shard_and_scrape_source_keys(&tenant_id(tenant_name), &parse_labels(text))
         };
         assert_ne!(placement("ab", "job=c,instance=d"), placement("a", "job=bc,instance=d"));
         assert_ne!(placement("a", "job=cd,instance=d"), placement("a", "job=c,instance=dd"));
@@ -255,8 +258,8 @@ mod tests {
             };
             let x = build_labels(&a, &zone);
             let y = build_labels(&b, &other);
-            let x = compute_series_placement(&TenantId::anonymous(), &x);
-            let y = compute_series_placement(&TenantId::anonymous(), &y);
+            let x = compute_shard_and_scrape_source_keys(&TenantId::anonymous(), &x);
+            let y = compute_shard_and_scrape_source_keys(&TenantId::anonymous(), &y);
             let shift = if has_instance { LOW_BITS } else { 56 };
             prop_assert_eq!(x.key >> shift, (x.source.0 >> 64) as u64 >> shift);
             if x.key >> shift < y.key >> shift {

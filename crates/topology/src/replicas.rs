@@ -116,7 +116,7 @@ pub fn next_leadership_transfer(
 mod tests {
     use super::*;
 
-    fn nodes_in_zones(zones: &[&str]) -> Vec<Site> {
+    fn test_nodes_in_zones(zones: &[&str]) -> Vec<Site> {
         (1..).zip(zones).map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() }).collect()
     }
 
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn replicas_are_spread_over_zones_first_and_evenly() {
-        let sites = nodes_in_zones(&["a", "a", "b", "c", ""]);
+        let sites = test_nodes_in_zones(&["a", "a", "b", "c", ""]);
         let missing = place_missing_replicas(&sites, &shards_without_replicas(10), 3);
         assert_eq!(missing.len(), 30);
 
@@ -150,27 +150,27 @@ mod tests {
     #[test]
     fn new_nodes_get_missing_replicas_up_to_one_per_node() {
         let placed: BTreeMap<_, _> = (1..=8).map(|shard| (ShardId(shard), vec![NodeId(1)])).collect();
-        let missing = place_missing_replicas(&nodes_in_zones(&["", "", ""]), &placed, 3);
+        let missing = place_missing_replicas(&test_nodes_in_zones(&["", "", ""]), &placed, 3);
         assert_eq!(missing.len(), 16);
         assert!(missing.iter().all(|(_, node)| *node != NodeId(1)));
-        assert_eq!(place_missing_replicas(&nodes_in_zones(&["", ""]), &placed, 3).len(), 8);
+        assert_eq!(place_missing_replicas(&test_nodes_in_zones(&["", ""]), &placed, 3).len(), 8);
     }
 
     #[test]
     fn meta_voters_are_odd_in_number_spread_over_zones_and_kept_if_possible() {
         let none = BTreeSet::new();
-        assert_eq!(meta_voters(&nodes_in_zones(&[""]), &none).len(), 1);
+        assert_eq!(meta_voters(&test_nodes_in_zones(&[""]), &none).len(), 1);
         assert_eq!(
-            meta_voters(&nodes_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
+            meta_voters(&test_nodes_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
             BTreeSet::from([NodeId(2)])
         );
 
-        let spread = meta_voters(&nodes_in_zones(&["a", "a", "b", "c"]), &none);
+        let spread = meta_voters(&test_nodes_in_zones(&["a", "a", "b", "c"]), &none);
         assert_eq!(spread, BTreeSet::from([NodeId(1), NodeId(3), NodeId(4)]));
         let current = BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]);
-        assert_eq!(meta_voters(&nodes_in_zones(&["a", "a", "b", "c"]), &current), current);
+        assert_eq!(meta_voters(&test_nodes_in_zones(&["a", "a", "b", "c"]), &current), current);
 
-        assert_eq!(meta_voters(&nodes_in_zones(&["a"; 7]), &none).len(), 5);
+        assert_eq!(meta_voters(&test_nodes_in_zones(&["a"; 7]), &none).len(), 5);
     }
 
     #[test]

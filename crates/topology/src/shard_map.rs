@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_maps_cover_all_keys_evenly() {
+    fn initial_shard_map_divides_all_placement_keys_evenly() {
         let map = ShardMap::new_with_equal_key_ranges(8);
         assert_eq!(map.all_shards(), (1..=8).map(ShardId).collect::<Vec<_>>());
         assert_eq!(map.route_sample(0, 0), ShardId(1));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn later_version_applies_only_from_its_first_day() {
+    fn later_shard_map_version_applies_only_from_its_first_day() {
         let map = build_shard_map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])])
             .unwrap();
         let high = u64::MAX;
@@ -343,7 +343,7 @@ mod tests {
                 prop_assert_eq!(&map.versions()[index], version);
                 prop_assert!(range.contains(*timestamp) || *timestamp == i64::MIN);
                 prop_assert!(map.shards_in_time_range(TimeRange::from_inclusive_bounds(*timestamp, *timestamp)).contains(&expected));
-                let decoded = crate::encoding::decode(&crate::encoding::encode(&map)).unwrap();
+                let decoded = crate::encoding::decode_shard_map(&crate::encoding::encode_shard_map(&map)).unwrap();
                 prop_assert_eq!(&decoded, &map);
             }
         }

@@ -15,7 +15,7 @@ pub const HEADROOM: f64 = 0.1;
 /// Returns the fraction of the size limit that replica moves leave unused, given the retention
 /// period `retention_ms` (0 = unlimited). Only whole days expire, so the data grows by one day's
 /// worth before any is deleted.
-pub fn headroom_for_retention(retention_ms: i64) -> f64 {
+pub fn unused_disk_fraction_for_retention(retention_ms: i64) -> f64 {
     const DAY_MS: f64 = 86_400_000.0;
     if retention_ms == 0 {
         return HEADROOM;
@@ -65,10 +65,10 @@ impl Space {
             .is_some_and(|(space, bytes)| space.has_space_for(*bytes))
     }
 
-    /// Lets every node become as full as the fullest node, up to the size limit. This does not
-    /// cause earlier deletion, and without it a cluster that is bounded by size could not fill an
-    /// empty node.
-    pub fn cap_headroom_at_that_of_fullest_node(&mut self) {
+    /// Lets replica moves fill every node as far as the fullest node is filled, up to the size
+    /// limit. Size-based retention follows the fullest node, so nothing is deleted earlier. Without
+    /// this, a cluster at its size limit could not move replicas to an empty node.
+    pub fn allow_nodes_to_match_fullest_node(&mut self) {
         let shares = self.nodes.values().filter_map(|space| Some(space.used as f64 / space.limit? as f64));
         let unused = 1.0 - shares.fold(0.0, f64::max).min(1.0);
 
@@ -77,9 +77,10 @@ impl Space {
         }
     }
 
-    /// Returns how many bytes a node with the size limit `limit` may take over from a lost node. In
-    /// a cluster that is bounded by size, the estimates can exceed the limit. That is safe: a node
-    /// that is no fuller than another deletes nothing that the other keeps.
+    /// Returns how many bytes of replicas a node with the size limit `limit` may take over from a
+    /// lost node. The result exceeds `limit` if another node is estimated to exceed its own limit
+    /// by the same factor. That is safe: size-based retention follows the fullest node, so an
+    /// equally full one causes no further deletion.
     pub fn size_limit_for_replacement_node(&self, limit: u64) -> u64 {
         let scaled_usage = |space: &NodeSpace| {
             let scaled = (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
@@ -106,8 +107,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_retention_needs_headroom_for_a_whole_day() {
-        let days = |days: i64| headroom_for_retention(days * 86_400_000);
+    fn short_retention_reserves_disk_space_for_a_whole_day_of_samples() {
+        let days = |days: i64| unused_disk_fraction_for_retention(days * 86_400_000);
         assert_eq!([days(0), days(15), days(3), days(1)], [HEADROOM, HEADROOM, 0.25, 0.5]);
     }
 

@@ -4,7 +4,7 @@
 //! to `api`. A change to JavaScript or to the documentation therefore rebuilds no other crate.
 //!
 //! `assets/` is plain JavaScript without a build step. A new module must be added to [`FILES`].
-//! `build.rs` lists the pages of `docs/`, which [`find_manual_page`] returns.
+//! `build.rs` lists the pages of `docs/`, which [`find_documentation_page_markdown`] returns.
 //!
 //! The server only lists dashboard files, and `assets/dashboard/` interprets them: `view` →
 //! `variables` → `layout` → `panel` → `queries` → `transform` → `fields` → one renderer per panel
@@ -20,14 +20,14 @@ const ICON: &str = include_str!("../assets/favicon.svg");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-/// A script of the document: path, media type, text.
+/// Expands to the URL path, media type and text of a JavaScript file of the web UI.
 macro_rules! script {
     ($name:literal) => {
         (concat!("/ui/", $name), SCRIPT, include_str!(concat!("../assets/", $name)))
     };
 }
 
-/// The files of the document: path, media type, text.
+/// The static files of the web UI, each as URL path, media type and text.
 pub const FILES: &[(&str, &str, &str)] = &[
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../assets/app.css")),
     ("/favicon.svg", IMAGE, ICON),
@@ -117,7 +117,7 @@ pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Returns the Markdown of a documentation page, by its path under `docs/`.
-pub fn find_manual_page(page: &str) -> Option<&'static str> {
+pub fn find_documentation_page_markdown(page: &str) -> Option<&'static str> {
     MANUAL.iter().find(|(path, _)| *path == page).map(|(_, text)| *text)
 }
 
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn files_have_their_media_type_and_do_not_use_inner_html() {
+    fn web_ui_files_have_their_media_type_and_do_not_use_inner_html() {
         for (path, expected_media) in [
             ("/ui/app.js", "text/javascript; charset=utf-8"),
             ("/ui/cluster.js", "text/javascript; charset=utf-8"),

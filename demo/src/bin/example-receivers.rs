@@ -83,7 +83,7 @@ fn read_request_body(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
 }
 
 #[allow(clippy::print_stdout, reason = "a program of its own")]
-fn serve_request(name: &str, mut stream: TcpStream, handler: Handler) -> std::io::Result<()> {
+fn serve_mock_receiver_request(name: &str, mut stream: TcpStream, handler: Handler) -> std::io::Result<()> {
     let body = read_request_body(&stream)?;
     let (summary, status, response) = match serde_json::from_slice(&body) {
         Ok(message) => handler(&message),
@@ -117,7 +117,7 @@ fn main() -> std::io::Result<()> {
         println!("{name} {}", listener.local_addr()?);
         threads.push(std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if let Err(error) = serve_request(name, stream, handler) {
+                if let Err(error) = serve_mock_receiver_request(name, stream, handler) {
                     eprintln!("{name}: a request failed: {error}");
                 }
             }

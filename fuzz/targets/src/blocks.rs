@@ -3,7 +3,7 @@
 //! with a correct checksum.
 
 use formats::import::{self, Digest, Series};
-use formats::tsdb::{Index, Meta, Segment, SeriesEntry, Tombstones, decode_chunk};
+use formats::tsdb::{Index, Meta, Segment, SeriesEntry, Tombstones, decode_tsdb_chunk};
 use formats::{RequestLimits, remote_read};
 use model::seam::{SeriesData, WriteBatch};
 use model::{TenantId, TimeRange};
@@ -17,15 +17,15 @@ fn with_crc32c_appended(body: &[u8]) -> Vec<u8> {
 
 fn encode_varint(value: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    model::varint::push(&mut out, value as u64);
+    model::varint::push_varint(&mut out, value as u64);
     out
 }
 
 /// Checks that decoded samples form a valid import request.
 fn check_samples_are_importable(data: SeriesData) {
     if data.timestamps.first() != Some(&i64::MIN) {
-        let request = import::encode(&[Series { range: TimeRange::ALL, data }]);
-        let decoded = import::decode(&request, &RequestLimits::default());
+        let request = import::encode_import_request(&[Series { range: TimeRange::ALL, data }]);
+        let decoded = import::decode_import_request(&request, &RequestLimits::default());
         assert!(decoded.is_ok(), "{decoded:?}");
     }
 }
@@ -43,7 +43,7 @@ pub(crate) fn fuzz_tsdb_chunk(data: &[u8]) {
     let keep = |timestamp: i64| data.len() < 1_000 || timestamp % 64 == 0;
     let mut direct = SeriesData::default();
     let mut framed = SeriesData::default();
-    let is_valid = decode_chunk((*encoding).into(), bytes, CHUNK_LIMIT, &keep, &mut direct).is_ok();
+    let is_valid = decode_tsdb_chunk((*encoding).into(), bytes, CHUNK_LIMIT, &keep, &mut direct).is_ok();
 
     let file = [b"\x85\xbd\x40\xdd\x01\0\0\0", &encode_varint(bytes.len())[..], &with_crc32c_appended(data)]
         .concat();
@@ -113,7 +113,7 @@ pub(crate) fn fuzz_meta_json(data: &[u8]) {
 pub(crate) fn fuzz_remote_read_frame(data: &[u8]) {
     for bytes in [data, &[&encode_varint(data.len())[..], &crc32c::crc32c(data).to_be_bytes(), data].concat()]
     {
-        let Ok(Some((frame_series, length))) = remote_read::read_frame(bytes) else { continue };
+        let Ok(Some((frame_series, length))) = remote_read::decode_remote_read_frame(bytes) else { continue };
         assert!(length <= bytes.len());
         // Decode only a limited time range: a float can be encoded in one bit, so a frame can hold
         // very many samples.
@@ -128,19 +128,19 @@ pub(crate) fn fuzz_remote_read_frame(data: &[u8]) {
 /// Fuzzes decompressed import requests. The first series also serves as the stored samples to
 /// compare with.
 pub(crate) fn fuzz_import_request(data: &[u8]) {
-    let Ok(all_series) = import::decode(data, &RequestLimits { max_bytes: 8 << 10 }) else { return };
+    let Ok(all_series) = import::decode_import_request(data, &RequestLimits { max_bytes: 8 << 10 }) else { return };
     for series in &all_series {
         let count = series.data.timestamps.len() as u64;
         assert_eq!(Digest::from_samples(&series.data, series.range).samples, count);
-        assert_eq!(import::compare_with_stored_samples(series, &series.data).identical, count);
-        let comparison = import::compare_with_stored_samples(series, &all_series[0].data);
+        assert_eq!(import::compare_import_with_stored_samples(series, &series.data).identical, count);
+        let comparison = import::compare_import_with_stored_samples(series, &all_series[0].data);
         assert_eq!(
             comparison.identical + comparison.conflicting + comparison.covered + comparison.missing,
             count
         );
 
         let mut remaining = series.clone();
-        import::remove_stored_samples(&mut remaining, &all_series[0].data);
+        import::drop_already_stored_samples_from_import(&mut remaining, &all_series[0].data);
         let mut batch = WriteBatch::new(TenantId::anonymous());
         import::append_samples_to_write_batch(&mut batch, &remaining.data, remaining.range);
         assert_eq!(batch.samples.len() + batch.histograms.len(), remaining.data.timestamps.len());

@@ -1,10 +1,12 @@
-//! Fuzz targets for the column encodings of the `chunk` crate.
+//! Fuzz targets for the `chunk` crate's compression of sequences of timestamps, values and
+//! histograms.
 
 use std::sync::Arc;
 
 use model::Histogram;
 
-/// Fuzzes the column decoders. The first byte determines the row count, and the rest is the column.
+/// Fuzzes the decoders of compressed timestamps, values and histograms. The first byte determines
+/// the number of samples, and the rest is the encoded data.
 pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
     let Some((count, column)) = data.split_first() else { return };
     let count = usize::from(*count) * 5;
@@ -12,23 +14,23 @@ pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
     let mut timestamps = Vec::new();
     let mut histograms = Vec::<Arc<Histogram>>::new();
 
-    if chunk::decode_values(column, count, &mut values).is_ok() {
+    if chunk::decode_float_column(column, count, &mut values).is_ok() {
         assert_eq!(values.len(), count);
     }
-    if chunk::decode_timestamps(column, count, &mut timestamps).is_ok() {
+    if chunk::decode_timestamp_column(column, count, &mut timestamps).is_ok() {
         assert_eq!(timestamps.len(), count);
     }
 
-    if chunk::decode_histograms(column, count, &mut histograms).is_ok() {
+    if chunk::decode_histogram_column(column, count, &mut histograms).is_ok() {
         assert_eq!(histograms.len(), count);
         let mut reencoded = Vec::new();
-        chunk::Encoder::new().encode_histograms(&histograms, &mut reencoded);
+        chunk::Encoder::new().encode_histogram_column(&histograms, &mut reencoded);
         let mut decoded = Vec::new();
-        chunk::decode_histograms(&reencoded, count, &mut decoded).expect("encoded histograms decode");
+        chunk::decode_histogram_column(&reencoded, count, &mut decoded).expect("encoded histograms decode");
         assert_eq!(format!("{decoded:?}"), format!("{histograms:?}"));
     }
 
-    let _ = chunk::decode_layout(column, 1_000);
+    let _ = chunk::decode_histogram_bucket_layout(column, 1_000);
 }
 
 /// Checks that arbitrary floats and integers round-trip. The first byte selects how they are
@@ -60,14 +62,14 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     let mut encoder = chunk::Encoder::new();
     let mut bytes = Vec::new();
     let mut decoded = Vec::new();
-    encoder.encode_values(&floats, &mut bytes);
-    chunk::decode_values(&bytes, floats.len(), &mut decoded).expect("encoded values decode");
+    encoder.encode_float_column(&floats, &mut bytes);
+    chunk::decode_float_column(&bytes, floats.len(), &mut decoded).expect("encoded values decode");
     let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&decoded), bits(&floats));
 
     let mut bytes = Vec::new();
     let mut decoded = Vec::new();
-    encoder.encode_timestamps(&integers, &mut bytes);
-    chunk::decode_timestamps(&bytes, integers.len(), &mut decoded).expect("encoded timestamps decode");
+    encoder.encode_timestamp_column(&integers, &mut bytes);
+    chunk::decode_timestamp_column(&bytes, integers.len(), &mut decoded).expect("encoded timestamps decode");
     assert_eq!(decoded, integers);
 }

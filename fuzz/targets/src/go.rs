@@ -7,13 +7,13 @@ use golang::{Budget, Functions, Limits, Mode, Signature, Templates, Time, Value}
 /// position.
 pub(crate) fn fuzz_yaml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    assert!(text.starts_with(yaml::first_document_text(text).0));
+    assert!(text.starts_with(yaml::first_yaml_document_text(text).0));
     for version in [Version::V2, Version::V3] {
-        match yaml::parse_with_version(text, version).map(|node| node.to_flow_yaml()) {
-            Ok(flow) => match yaml::parse_with_version(&flow, version) {
+        match yaml::parse_as_go_yaml_version(text, version).map(|node| node.to_flow_yaml()) {
+            Ok(flow) => match yaml::parse_as_go_yaml_version(&flow, version) {
                 Ok(reparsed) => assert_eq!(reparsed.to_flow_yaml(), flow, "{text:?}"),
-                // Reparsing may fail for two reasons: null keys print as empty strings, and a YAML
-                // key without `?` has a limited length.
+                // Parsing the printed YAML may fail for two reasons: null keys print as empty
+                // strings, and a YAML key without `?` has a limited length.
                 Err(error) => assert!(flow.contains("\"\": ") || flow.len() > 1024, "{text:?}: {error}"),
             },
             Err(error) => assert!(error.line > 0 && error.column > 0, "{text:?}"),
@@ -34,15 +34,15 @@ impl Functions for DateFunctions {
     }
 }
 
-/// Checks that a Go template terminates within its limits, and that tracking the `<` of its string
-/// constants (`Mode::Escaped`) does not change its output.
+/// Checks that a Go template terminates within its limits, and that `Mode::Escaped`, which tracks
+/// the `<` characters that come from the template's string constants, does not change its output.
 pub(crate) fn fuzz_template(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let limits = Limits { steps: 20_000, output: 10_000 };
-    let data = Value::any_map(
+    let data = Value::new_untyped_map(
         [
             ("S", Value::new_text("<a href='x'>é")),
-            ("L", Value::any_list(vec![Value::Float(1.5), Value::Nil])),
+            ("L", Value::new_untyped_list(vec![Value::Float(1.5), Value::Nil])),
             ("T", Value::Time(Time::from_ms(1_766_080_513_120))),
         ]
         .map(|(name, value)| (name.to_owned(), value))

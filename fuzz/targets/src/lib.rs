@@ -34,7 +34,7 @@ mod seeds;
 mod stored;
 
 #[cfg(feature = "whole")]
-pub use seeds::generate_seeds;
+pub use seeds::generate_fuzz_seeds;
 
 /// A fuzz target: a decoder to run on arbitrary bytes, with its name and memory limit.
 #[derive(Clone, Copy, Debug)]
@@ -100,22 +100,22 @@ const WHOLE: &[Target] = &[
     fuzz_target("email_addresses", product::fuzz_email_addresses),
     fuzz_target("smtp", alert::fuzz_smtp),
     fuzz_target("posted_alerts", api::fuzz::fuzz_posted_alerts),
-    fuzz_target("page", stored::fuzz_page),
+    fuzz_target("page", stored::fuzz_storage_page_reader),
     fuzz_target("index", stored::fuzz_sealed_label_index),
     fuzz_target("day_file", storage::fuzz_day_file),
-    fuzz_target("entry", stored::fuzz_log_entry),
+    fuzz_target("entry", stored::fuzz_applying_raft_log_entry),
     high_memory_fuzz_target("log", stored::fuzz_wal_corruption),
-    fuzz_target("state_transfer", stored::fuzz_state_transfer),
+    fuzz_target("state_transfer", stored::fuzz_receiving_shard_snapshot),
     fuzz_target("shard_map", peers::fuzz_shard_map),
     fuzz_target("handshake", peers::fuzz_handshake),
     fuzz_target("peer_batch", peers::fuzz_shard_batch),
     fuzz_target("peer_series", peers::fuzz_select_series),
-    fuzz_target("peer_report", peers::fuzz_shard_report),
-    fuzz_target("peer_failure", peers::fuzz_failure_encoding),
+    fuzz_target("peer_report", peers::fuzz_shard_write_response_encoding),
+    fuzz_target("peer_failure", peers::fuzz_rpc_error_encoding),
     fuzz_target("raft", peers::fuzz_raft_messages),
     fuzz_target("remote_order", remote::fuzz_status_messages),
     fuzz_target("fragment", peers::fuzz_query_fragment),
-    high_memory_fuzz_target("partial", peers::fuzz_partial_result),
+    high_memory_fuzz_target("partial", peers::fuzz_partial_query_result_encoding),
 ];
 
 /// Returns all fuzz targets that the enabled features include.

@@ -74,7 +74,7 @@ pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
 
 /// Fuzzes decompressed remote write 1.0 requests.
 pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
-    if let Ok(decoded) = remote_write::decode_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS) {
+    if let Ok(decoded) = remote_write::decode_remote_write_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS) {
         assert_write_batch_ranges_in_bounds(&decoded.batch);
     }
 }
@@ -82,7 +82,7 @@ pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
 /// Fuzzes decompressed remote write 2.0 requests.
 pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
-        if let Ok(decoded) = remote_write::decode_v2(data, TenantId::anonymous(), &LIMITS, typed) {
+        if let Ok(decoded) = remote_write::decode_remote_write_v2(data, TenantId::anonymous(), &LIMITS, typed) {
             assert_write_batch_ranges_in_bounds(&decoded.batch);
         }
     }
@@ -90,7 +90,7 @@ pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
 
 /// Fuzzes decompressed remote read requests.
 pub(crate) fn fuzz_remote_read(data: &[u8]) {
-    if let Ok(request) = remote_read::decode(data) {
+    if let Ok(request) = remote_read::decode_remote_read_request(data) {
         assert!(request.queries.len() <= remote_read::MAX_QUERIES);
         assert!(request.queries.iter().all(|query| query.matchers.len() <= remote_read::MAX_MATCHERS));
     }
@@ -141,17 +141,17 @@ fn assert_otlp_translation_invariants(data: &[u8], encoding: OtlpEncoding) {
 
 /// Fuzzes the decompression of snappy blocks.
 pub(crate) fn fuzz_snappy(data: &[u8]) {
-    if let Ok(out) = snappy::decompress(data, MAX_DECOMPRESSED) {
+    if let Ok(out) = snappy::decompress_snappy_block(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
     }
 }
 
 /// Fuzzes the decompression of gzip streams.
 pub(crate) fn fuzz_gzip(data: &[u8]) {
-    if let Ok(out) = gzip::decompress(data, MAX_DECOMPRESSED) {
+    if let Ok(out) = gzip::decompress_gzip_with_limit(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
     }
-    let _ = gzip::declared_uncompressed_length(data);
+    let _ = gzip::uncompressed_length_from_gzip_trailer(data);
 }
 
 /// Checks that all ranges of a batch are in bounds, and that the batch is within the request

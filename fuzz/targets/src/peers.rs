@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use engine::EvalContext;
-use engine::distribute::{Fragment, Part, Partial, Pushdown, evaluate_pushdowns, plan_query};
+use engine::distribute::{Fragment, Part, Partial, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query};
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
@@ -12,7 +12,7 @@ use rpc::codec;
 use tests::random_query::{Random, TIME_RANGE_MS, random_series as some_series};
 
 /// If `data` decodes, checks that its re-encoding is stable over another round trip.
-fn check_round_trip<T, E>(
+fn assert_reencoding_is_stable<T, E>(
     data: &[u8],
     decode: impl Fn(&[u8]) -> Result<T, E>,
     encode: impl Fn(&T) -> Vec<u8>,
@@ -25,7 +25,7 @@ fn check_round_trip<T, E>(
 
 /// Fuzzes the encoding of the shard map.
 pub(crate) fn fuzz_shard_map(data: &[u8]) {
-    check_round_trip(data, topology::encoding::decode, topology::encoding::encode);
+    assert_reencoding_is_stable(data, topology::encoding::decode_shard_map, topology::encoding::encode_shard_map);
 }
 
 /// Fuzzes the handshake messages that precede HTTP/2.
@@ -35,7 +35,7 @@ pub(crate) fn fuzz_handshake(data: &[u8]) {
 
 /// Fuzzes the encoding of a write batch for a shard.
 pub(crate) fn fuzz_shard_batch(data: &[u8]) {
-    check_round_trip(data, codec::batch::decode, codec::batch::encode);
+    assert_reencoding_is_stable(data, codec::batch::decode_shard_batch, codec::batch::encode_shard_batch);
 }
 
 /// Fuzzes the decoder of the series that a peer streams in response to a select request.
@@ -50,42 +50,44 @@ pub(crate) fn fuzz_select_series(data: &[u8]) {
 }
 
 /// Fuzzes the encoding of the response to a write batch.
-pub(crate) fn fuzz_shard_report(data: &[u8]) {
-    check_round_trip(data, codec::report::decode, codec::report::encode);
+pub(crate) fn fuzz_shard_write_response_encoding(data: &[u8]) {
+    assert_reencoding_is_stable(data, codec::report::decode_shard_write_response, codec::report::encode_shard_write_response);
 }
 
 /// Fuzzes the encoding of a `Failure`.
-pub(crate) fn fuzz_failure_encoding(data: &[u8]) {
-    check_round_trip(data, codec::status::decode, codec::status::encode);
+pub(crate) fn fuzz_rpc_error_encoding(data: &[u8]) {
+    assert_reencoding_is_stable(data, codec::status::decode_rpc_failure, codec::status::encode_rpc_failure);
 }
 
-/// Fuzzes the decoders of the replication layer: Raft messages and responses, commands and records
-/// of the meta group's state, the marks stored with applied entries, and membership messages.
+/// Fuzzes the decoders of the replication layer: Raft messages and responses, the commands and
+/// records of the cluster's meta state, the stored last applied log id and membership, and
+/// membership messages.
 pub(crate) fn fuzz_raft_messages(data: &[u8]) {
     replication::fuzz::assert_decodable_messages_round_trip(data);
 }
 
 /// Fuzzes the encoding of query fragments.
 pub(crate) fn fuzz_query_fragment(data: &[u8]) {
-    check_round_trip(data, Fragment::decode, Fragment::encode);
+    assert_reencoding_is_stable(data, Fragment::decode, Fragment::encode);
 }
 
-/// The distributed plans of a few example queries, which together cover each kind of [`Part`].
+/// The pushed-down subexpressions of a few example queries, which together cover each kind of
+/// [`Part`].
 static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
     ["g", "sum by (job) (rate(c_total[5m]))", "topk(2, h)", "g + on (job) group_left c_total"]
-        .map(plan_query_parts)
+        .map(plan_pushdown_subexpressions)
         .to_vec()
 });
 
-fn plan_query_parts(text: &str) -> Vec<Part> {
+fn plan_pushdown_subexpressions(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
     let grid = StepGrid::for_range_query(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
     let plan =
-        plan_query(&expr, grid, &eval_context(), Pushdown::Everything).expect("the query can be planned");
+        plan_distributed_query(&expr, grid, &range_query_eval_context(), Pushdown::Everything).expect("the query can be planned");
     plan.pushed_down_subexpressions().to_vec()
 }
 
-fn eval_context() -> EvalContext {
+fn range_query_eval_context() -> EvalContext {
     EvalContext::for_range_query(TenantId::anonymous(), TIME_RANGE_MS.1, QueryBudget::unlimited())
 }
 
@@ -93,13 +95,13 @@ fn eval_context() -> EvalContext {
 pub(crate) fn partial_query_result_fuzz_seeds() -> Vec<Vec<u8>> {
     let source = some_series(&mut Random::new(1));
     let run = |parts: &Vec<Part>| {
-        evaluate_pushdowns(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
+        evaluate_pushed_down_subexpressions(parts, &source, &range_query_eval_context(), 0).expect("reading from memory succeeds").encode()
     };
     EXAMPLE_PARTS.iter().map(run).collect()
 }
 
-/// Returns the distributed plan parts of all example queries, from which the query fragment seed is
-/// built.
+/// Returns the pushed-down subexpressions of all example queries, from which the fuzzing seed for
+/// query fragments is built.
 pub(crate) fn example_pushdown_subexpressions() -> Vec<Part> {
     EXAMPLE_PARTS.concat()
 }
@@ -121,9 +123,9 @@ pub(crate) fn handshake_fuzz_seed() -> Vec<u8> {
 }
 
 /// Fuzzes the encoding of a node's partial results for the example queries.
-pub(crate) fn fuzz_partial_result(data: &[u8]) {
+pub(crate) fn fuzz_partial_query_result_encoding(data: &[u8]) {
     let budget = QueryBudget::unlimited();
     for parts in EXAMPLE_PARTS.iter() {
-        check_round_trip(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);
+        assert_reencoding_is_stable(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn fuzz_promql_eval(data: &[u8]) {
     let ctx =
         EvalContext::for_range_query(TenantId::anonymous(), grid.last_step_time(), QueryBudget::unlimited());
     let (source, naive) = &*SERIES;
-    let Ok(result) = engine::evaluate(&expr, grid, source, &ctx) else { return };
+    let Ok(result) = engine::evaluate_promql_query(&expr, grid, source, &ctx) else { return };
     let Ok(expected) = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at_step(step)))
     else {
         return;
@@ -77,7 +77,7 @@ fn is_approx_equal(a: f64, b: f64) -> bool {
 
 /// Fuzzes query strings and forms, including the times, durations and limits in them.
 pub(crate) fn fuzz_http_params(data: &[u8]) {
-    api::fuzz::fuzz_params(data);
+    api::fuzz::fuzz_http_parameter_parsing(data);
 }
 
 /// Fuzzes the encoding of text as a JSON string.
@@ -117,14 +117,14 @@ pub(crate) fn fuzz_web_config(data: &[u8]) {
 /// Fuzzes email address lists. An accepted address must not be able to break an SMTP command or a
 /// header, and must round-trip.
 pub(crate) fn fuzz_email_addresses(data: &[u8]) {
-    for address in alert::parse_addresses(&String::from_utf8_lossy(data)).unwrap_or_default() {
+    for address in alert::parse_email_address_list(&String::from_utf8_lossy(data)).unwrap_or_default() {
         let text = format!("{}@{}", address.local, address.domain);
         assert!(
             !text.contains(['\r', '\n', '\0']) && !address.name.contains(['\r', '\n', '\0']),
             "{address:?}"
         );
         let bare = alert::EmailAddress { name: String::new(), ..address };
-        assert_eq!(alert::parse_addresses(&text), Ok(vec![bare]));
+        assert_eq!(alert::parse_email_address_list(&text), Ok(vec![bare]));
     }
 }
 

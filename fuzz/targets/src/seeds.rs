@@ -36,7 +36,7 @@ fn labels_from_pairs(pairs: &[(&str, &str)]) -> Labels {
 const NOW: i64 = 1_700_000_000_000;
 
 /// Returns a write batch with float samples, a histogram and an exemplar.
-fn example_batch() -> ShardBatch {
+fn example_shard_write_batch() -> ShardBatch {
     let series = ["up", "h"].map(|name| ShardSeries::New {
         labels: labels_from_pairs(&[("__name__", name), ("job", "a"), ("instance", "b:80")]),
         key: 77,
@@ -58,7 +58,7 @@ fn example_batch() -> ShardBatch {
     }
 }
 
-fn encoded_series_seed() -> Vec<u8> {
+fn encoded_series_fuzz_seed() -> Vec<u8> {
     let data = SeriesData {
         labels: labels_from_pairs(&[("__name__", "h")]),
         timestamps: vec![NOW, NOW + 15_000],
@@ -71,7 +71,7 @@ fn encoded_series_seed() -> Vec<u8> {
     out
 }
 
-fn page_seed() -> Vec<u8> {
+fn storage_page_fuzz_seed() -> Vec<u8> {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::for_in_order_samples(LogIndex(5)));
     let timestamps = [NOW, NOW + 15_000, NOW + 30_000];
@@ -94,16 +94,16 @@ fn page_seed() -> Vec<u8> {
     out
 }
 
-fn encoded_column_seeds() -> [Vec<u8>; 3] {
+fn encoded_sample_column_fuzz_seeds() -> [Vec<u8>; 3] {
     let mut encoder = chunk::Encoder::new();
     let mut columns = [vec![1], vec![1], vec![1]];
-    encoder.encode_values(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut columns[0]);
-    encoder.encode_timestamps(&[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW], &mut columns[1]);
-    encoder.encode_histograms(&vec![example_histogram(); 5], &mut columns[2]);
+    encoder.encode_float_column(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut columns[0]);
+    encoder.encode_timestamp_column(&[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW], &mut columns[1]);
+    encoder.encode_histogram_column(&vec![example_histogram(); 5], &mut columns[2]);
     columns
 }
 
-fn query_fragment_seed() -> Vec<u8> {
+fn query_fragment_fuzz_seed() -> Vec<u8> {
     Fragment {
         tenant: TenantId::anonymous(),
         shards: vec![ShardId(0), ShardId(5)],
@@ -122,15 +122,15 @@ fn query_fragment_seed() -> Vec<u8> {
 }
 
 /// Returns a log entry without its checksum, which the fuzz target computes.
-fn log_entry_seed() -> Vec<u8> {
-    let mut entry = stored::encode_batch_as_log_entry(example_batch());
+fn raft_log_entry_fuzz_seed() -> Vec<u8> {
+    let mut entry = stored::encode_batch_as_log_entry(example_shard_write_batch());
     entry.drain(2..6);
     entry
 }
 
 /// Returns the message of a remote read frame and an import request, both with floats and a
 /// histogram.
-fn import_message_seeds() -> [Vec<u8>; 2] {
+fn remote_read_and_import_fuzz_seeds() -> [Vec<u8>; 2] {
     let series = |timestamps: [i64; 4]| SeriesData {
         omitted: Vec::new(),
         labels: labels_from_pairs(&[("__name__", "h")]),
@@ -141,26 +141,26 @@ fn import_message_seeds() -> [Vec<u8>; 2] {
     };
 
     let mut frame = Vec::new();
-    let chunks = formats::remote_read::encode_chunks(&series([10, 20, 30, 41]));
+    let chunks = formats::remote_read::encode_samples_as_chunks(&series([10, 20, 30, 41]));
     formats::remote_read::write_chunked_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
-    let header_len = model::varint::read(&frame).expect("a length").1 + 4;
+    let header_len = model::varint::read_varint(&frame).expect("a length").1 + 4;
 
     let range = model::TimeRange::from_inclusive_bounds(0, 99);
     let request = [[10, 20, 30, 41], [10, 25, 30, 60]]
         .map(|timestamps| formats::import::Series { range, data: series(timestamps) });
-    [frame.split_off(header_len), formats::import::encode(&request)]
+    [frame.split_off(header_len), formats::import::encode_import_request(&request)]
 }
 
 /// Returns the generated seeds as (target name, seed name, bytes).
-pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
+pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut seeds: Vec<(&str, &str, Vec<u8>)> = Vec::new();
-    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(encoded_column_seeds()) {
+    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(encoded_sample_column_fuzz_seeds()) {
         seeds.push(("chunk_decode", name, column));
     }
     seeds.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
     seeds.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
 
-    let [frame, request] = import_message_seeds();
+    let [frame, request] = remote_read_and_import_fuzz_seeds();
     seeds.push(("remote_read_frame", "three_chunks", frame));
     seeds.push(("import_request", "two_series", request));
     seeds.push((
@@ -172,26 +172,26 @@ pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let meta = r#"{"version":1,"ulid":"x","minTime":1,"maxTime":2,"thanos":{"labels":{"a":"b"},"downsample":{"resolution":0}}}"#;
     seeds.push(("tsdb_meta", "thanos", meta.into()));
 
-    seeds.push(("page", "two_series", page_seed()));
+    seeds.push(("page", "two_series", storage_page_fuzz_seed()));
     seeds.push(("index", "three_series", stored::sealed_label_index_fuzz_seed()));
-    seeds.push(("entry", "write", log_entry_seed()));
-    seeds.push(("state_transfer", "shard", stored::shard_snapshot_fuzz_seed(example_batch())));
+    seeds.push(("entry", "write", raft_log_entry_fuzz_seed()));
+    seeds.push(("state_transfer", "shard", stored::shard_snapshot_fuzz_seed(example_shard_write_batch())));
     seeds.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
 
     seeds.push((
         "shard_map",
         "eight_shards",
-        topology::encoding::encode(&ShardMap::new_with_equal_key_ranges(8)),
+        topology::encoding::encode_shard_map(&ShardMap::new_with_equal_key_ranges(8)),
     ));
     seeds.push(("handshake", "hello", peers::handshake_fuzz_seed()));
-    seeds.push(("peer_batch", "each_kind", codec::batch::encode(&example_batch())));
-    seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_seed()));
-    seeds.push(("peer_report", "report", codec::report::encode(&Ok(ShardReport::default()))));
+    seeds.push(("peer_batch", "each_kind", codec::batch::encode_shard_batch(&example_shard_write_batch())));
+    seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_fuzz_seed()));
+    seeds.push(("peer_report", "report", codec::report::encode_shard_write_response(&Ok(ShardReport::default()))));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
-    seeds.push(("peer_report", "failure", codec::report::encode(&Err(failure))));
-    seeds.push(("peer_failure", "unavailable", codec::status::encode(&Failure::new(Code::Unavailable, "x"))));
-    seeds.push(("fragment", "two_shards", query_fragment_seed()));
-    for (name, bytes) in replication::fuzz::seed_corpus() {
+    seeds.push(("peer_report", "failure", codec::report::encode_shard_write_response(&Err(failure))));
+    seeds.push(("peer_failure", "unavailable", codec::status::encode_rpc_failure(&Failure::new(Code::Unavailable, "x"))));
+    seeds.push(("fragment", "two_shards", query_fragment_fuzz_seed()));
+    for (name, bytes) in replication::fuzz::fuzz_seed_corpus() {
         seeds.push(("raft", name, bytes));
     }
 

@@ -17,7 +17,7 @@ use storage::page::{PageReader, PageScratch};
 use storage::{IncomingState, Shard, Store, StoreConfig, Subject};
 
 /// Fuzzes the page reader. The input is a page without its checksum.
-pub(crate) fn fuzz_page(data: &[u8]) {
+pub(crate) fn fuzz_storage_page_reader(data: &[u8]) {
     let mut bytes = data.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c(data).to_le_bytes());
     let Ok(page) = PageReader::open(bytes) else { return };
@@ -91,7 +91,7 @@ pub(crate) fn encode_batch_as_log_entry(batch: ShardBatch) -> Vec<u8> {
 }
 
 /// Returns a fuzzing seed with the exported state of a shard that holds `batch`, in the input
-/// format of `fuzz_state_transfer`.
+/// format of `fuzz_receiving_shard_snapshot`.
 pub(crate) fn shard_snapshot_fuzz_seed(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
@@ -111,7 +111,7 @@ pub(crate) fn shard_snapshot_fuzz_seed(batch: ShardBatch) -> Vec<u8> {
 
 fn empty_shard() -> Arc<Shard> {
     let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
-    let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
+    let store = Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
     store
         .and_then(|store| store.get_or_open_shard(ShardId(0), ReplicaId(1)))
         .expect("an in-memory store opens")
@@ -119,7 +119,7 @@ fn empty_shard() -> Arc<Shard> {
 
 /// Fuzzes applying a log entry to an empty shard, twice. The input is an entry without its
 /// checksum: {version, kind, body}.
-pub(crate) fn fuzz_log_entry(data: &[u8]) {
+pub(crate) fn fuzz_applying_raft_log_entry(data: &[u8]) {
     let Some((head, body)) = data.split_first_chunk::<2>() else { return };
     let mut bytes = head.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(head), body).to_le_bytes());
@@ -139,7 +139,7 @@ pub(crate) fn fuzz_log_entry(data: &[u8]) {
 
 const GROUPS: [GroupId; 2] = [GroupId(7), GroupId(9)];
 
-fn expected_log_entry(group: GroupId, index: u64) -> LogEntry {
+fn deterministic_test_wal_entry(group: GroupId, index: u64) -> LogEntry {
     let bytes: Vec<u8> = (0..index * 9 + group.0).map(|i| (i * index) as u8).collect();
     LogEntry { id: LogId { term: 1 + index / 3, index }, tag: 1, bytes: Bytes::from(bytes) }
 }
@@ -161,7 +161,7 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     let log = open(&files).expect("an empty log opens");
     for index in 1..6 {
         for group in GROUPS {
-            log.append_blocking(group, vec![expected_log_entry(group, index)])
+            log.append_blocking(group, vec![deterministic_test_wal_entry(group, index)])
                 .expect("writing to memory succeeds");
         }
     }
@@ -193,7 +193,7 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
                     for entry in entries {
                         assert_eq!(
                             entry,
-                            expected_log_entry(group, index),
+                            deterministic_test_wal_entry(group, index),
                             "an entry is returned intact or not at all"
                         );
                     }
@@ -208,7 +208,7 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
 
 /// Fuzzes the receipt of a shard's state from another node. The input is a list of snapshot pieces
 /// without their checksums, each prefixed with its length (2 bytes).
-pub(crate) fn fuzz_state_transfer(data: &[u8]) {
+pub(crate) fn fuzz_receiving_shard_snapshot(data: &[u8]) {
     let Ok(dir) = tempfile::tempdir() else { return };
     let subject = Subject::Shard(ShardId(0));
     let Ok(mut incoming) = IncomingState::open(&dir.path().join("in"), subject) else { return };
@@ -239,7 +239,7 @@ pub(crate) fn fuzz_state_transfer(data: &[u8]) {
             IncomingState::open(&dir.path().join("in"), subject).expect("the received state reopens");
         assert!(reopened.is_complete());
         let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
-        let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
+        let store = Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
         let store = store.expect("an in-memory store opens");
         if store.install_snapshot(subject, ReplicaId(2), &reopened).is_ok() {
             let _ = store.get_or_open_shard(ShardId(0), ReplicaId(2));

@@ -74,8 +74,8 @@ pub(crate) fn fuzz_numbers_and_times(data: &[u8]) {
     if let Some(bits) = data.first_chunk::<8>() {
         let value = f64::from_le_bytes(*bits);
         let mut api_text = String::new();
-        number::push_api_float(&mut api_text, value);
-        for text in [number::format_float(value), number::format_float_g(value), api_text] {
+        number::append_float_in_api_format(&mut api_text, value);
+        for text in [number::format_float(value), number::format_float_in_go_g_format(value), api_text] {
             let parsed = number::parse_float(&text).expect("a formatted float parses");
             assert!(
                 parsed == value || (parsed.is_nan() && value.is_nan()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Fault, clocks, run_load_for, run_load_until, wait_for_load_progress};
+use super::{Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress};
 use crate::alerts::PATH;
 use crate::proxy::LinkCondition;
 use crate::receivers::{Received, ReceiverBehavior, Receivers};
@@ -79,7 +79,7 @@ fn inject_fault_during_rule_evaluation(
 ) -> Result<bool> {
     let (delay, jitter) = STEP_DELAY_AND_JITTER;
     s.cluster.proxy.set_baseline_link_faults(&LinkCondition::with_delay(delay, jitter));
-    run_load_for(s, 1_000, 2_000);
+    run_workload_for_jittered_duration(s, 1_000, 2_000);
 
     let positions = s.cluster.log_line_counts();
     let step_line = wait_for_log_line(s, &positions, RECOVERY_TIMEOUT, step.log_message(), |line| {
@@ -147,7 +147,7 @@ pub(super) fn freeze_evaluating_node(s: &mut Scenario) -> Result<u64> {
             s.cluster.running_node(index)?.send_signal("STOP")
         });
         if is_hit.is_ok() {
-            run_load_for(s, 5_000, 2_000);
+            run_workload_for_jittered_duration(s, 5_000, 2_000);
         }
         for node in s.cluster.running_node_indexes() {
             s.cluster.running_node(node)?.send_signal("CONT")?;
@@ -166,7 +166,7 @@ pub(super) fn alert_receivers(s: &Scenario) -> Result<Receivers> {
 /// returns its index.
 pub(super) fn wait_for_notifying_node(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
     let mut found = None;
-    run_load_until(s, "a node sends the notifications", |s| {
+    run_workload_until_condition(s, "a node sends the notifications", |s| {
         for node in s.cluster.running_node_indexes().into_iter().filter(|node| is_candidate(*node)) {
             // A node that does not respond is treated as not being the one that sends
             // notifications.
@@ -209,7 +209,7 @@ fn wait_for_notifications(
     }
 }
 
-fn idempotency_key(message: &Received) -> String {
+fn notification_idempotency_key(message: &Received) -> String {
     message.headers.get("idempotency-key").cloned().unwrap_or_default()
 }
 
@@ -233,17 +233,17 @@ pub(super) fn kill_notifying_node(s: &mut Scenario, after_response: bool) -> Res
             })?;
         }
         s.cluster.kill_node(node)?;
-        // Allow repeated notifications only until the kill, because the next notifying node records
-        // its deliveries.
+        // The test tolerates duplicate notifications only up to the time of the kill, because the
+        // node that takes over notifying records its deliveries.
         s.disruption_window = Some((from, s.clock.now_ms()));
-        Ok(idempotency_key(&held[0]))
+        Ok(notification_idempotency_key(&held[0]))
     });
 
     receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
     let interrupted_key = interrupted_key?;
 
     wait_for_notifications(s, before, 2, "the notification is repeated", |message| {
-        idempotency_key(message) == interrupted_key
+        notification_idempotency_key(message) == interrupted_key
     })?;
     wait_for_load_progress(s)?;
     s.cluster.restart_stopped_nodes()?;
@@ -269,14 +269,14 @@ pub(super) fn freeze_notifying_node(s: &mut Scenario) -> Result<u64> {
 
     let successor = wait_for_notifying_node(s, |other| other != node);
     if successor.is_ok() {
-        run_load_for(s, 3_000, 3_000);
+        run_workload_for_jittered_duration(s, 3_000, 3_000);
     }
     s.cluster.running_node(node)?.send_signal("CONT")?;
     s.disruption_window = Some((from, s.clock.now_ms()));
     successor?;
 
     wait_for_load_progress(s)?;
-    run_load_until(s, "the resumed node no longer sends notifications", |s| {
+    run_workload_until_condition(s, "the resumed node no longer sends notifications", |s| {
         let (_, text) = s.cluster.running_node(node)?.http_get("/metrics")?;
         Ok(text.lines().any(|line| line == "isobar_alerting_here 0"))
     })?;
@@ -306,7 +306,7 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
 
     if let ReceiverBehavior::Busy(seconds) = behavior {
         let retry =
-            affected.iter().skip(1).find(|message| idempotency_key(message) == idempotency_key(&affected[0]));
+            affected.iter().skip(1).find(|message| notification_idempotency_key(message) == notification_idempotency_key(&affected[0]));
         let waited_ms =
             retry.context("the notification was not retried")?.received_ms - affected[0].received_ms;
         ensure!(
@@ -316,10 +316,10 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
     }
 
     let is_rejected = |message: &&Received| message.status != 200;
-    let keys: BTreeSet<String> = affected.iter().filter(is_rejected).map(idempotency_key).collect();
+    let keys: BTreeSet<String> = affected.iter().filter(is_rejected).map(notification_idempotency_key).collect();
     for rejected_key in keys {
         wait_for_notifications(s, before, 1, "the rejected notification is delivered", |message| {
-            idempotency_key(message) == rejected_key && message.status == 200
+            notification_idempotency_key(message) == rejected_key && message.status == 200
         })?;
     }
     Ok(affected.len() as u64)
@@ -329,18 +329,18 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
 pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.tls_handshakes();
-    reload_webhook_scheme(s, "https")?;
+    set_webhook_url_scheme_and_reload(s, "https")?;
     let attempted =
         run_load_until_with_timeout(s, NOTIFICATION_TIMEOUT, "a TLS handshake is attempted", |_| {
             Ok(receiver.tls_handshakes() >= before + 2)
         });
-    reload_webhook_scheme(s, "http")?;
+    set_webhook_url_scheme_and_reload(s, "http")?;
     attempted?;
     Ok(receiver.tls_handshakes() - before)
 }
 
 /// Changes the scheme of the webhook URL and makes all running nodes reload it.
-fn reload_webhook_scheme(s: &Scenario, scheme: &str) -> Result<()> {
+fn set_webhook_url_scheme_and_reload(s: &Scenario, scheme: &str) -> Result<()> {
     s.cluster.alerts.as_ref().context("a cluster with alerts")?.set_webhook_scheme(scheme)?;
     s.cluster
         .running_node_indexes()

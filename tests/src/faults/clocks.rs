@@ -3,9 +3,9 @@
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 
-use super::{Fault, run_load_for, wait_for_load_progress};
-use crate::oracle::encode_write_request;
-use crate::scenario::{Scenario, all_shards, find_instance_in_shard};
+use super::{Fault, run_workload_for_jittered_duration, wait_for_load_progress};
+use crate::oracle::encode_remote_write_v1_request;
+use crate::scenario::{Scenario, all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
 use benches::http::{Client, percent_encode};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -14,12 +14,13 @@ const TOLERANCE_MS: i64 = 60_000;
 
 /// Applies a clock fault to each of `nodes` in turn. Returns the number of clocks that were
 /// verified to be wrong.
-pub(super) fn skew_each_clock(s: &mut Scenario, fault: Fault, nodes: &[usize]) -> Result<u64> {
+pub(super) fn skew_node_clocks_in_turn(s: &mut Scenario, fault: Fault, nodes: &[usize]) -> Result<u64> {
     for node in nodes {
         let outcome = apply_clock_fault(s, fault, *node);
         node_clocks(s)?.set_clock(*node, "+0")?;
         outcome.with_context(|| format!("the clock of node {node}"))?;
-        // Correcting the clock is another time jump, which the load must survive too.
+        // Correcting the clock is another time jump, so check that the test's writes and reads make
+        // progress after it too.
         wait_for_load_progress(s)?;
     }
     Ok(nodes.len() as u64)
@@ -27,7 +28,7 @@ pub(super) fn skew_each_clock(s: &mut Scenario, fault: Fault, nodes: &[usize]) -
 
 /// Applies a clock fault to a node, and keeps it for `duration_ms` after it has been verified.
 pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, duration_ms: u64) -> Result<()> {
-    let outcome = apply_clock_fault(s, fault, node).map(|()| run_load_for(s, duration_ms, 1));
+    let outcome = apply_clock_fault(s, fault, node).map(|()| run_workload_for_jittered_duration(s, duration_ms, 1));
     node_clocks(s)?.set_clock(node, "+0")?;
     outcome.with_context(|| format!("the clock of node {node}"))?;
     wait_for_load_progress(s)
@@ -36,7 +37,7 @@ pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, durati
 /// Simulates machines without a clock battery: first the node `first`, then all nodes start 40 days
 /// ahead. The clocks are corrected once the nodes have served long enough for a retention check.
 /// Returns the number of clocks that were verified to be ahead.
-pub(super) fn start_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<u64> {
+pub(super) fn restart_nodes_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<u64> {
     let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
     let mut verified = 0;
     for nodes in [vec![first], all_nodes] {
@@ -54,7 +55,7 @@ pub(super) fn start_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<
         }
 
         wait_for_load_progress(s)?;
-        run_load_for(s, 4_000, 1);
+        run_workload_for_jittered_duration(s, 4_000, 1);
         wait_for_load_progress(s)?;
         nodes.iter().try_for_each(|node| node_clocks(s)?.set_clock(*node, "+0"))?;
         wait_for_load_progress(s)?;
@@ -113,16 +114,16 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
             // libfaketime expects whole seconds and no time zone.
             let now = format_rfc3339(s.clock.now_ms()).replace('T', " ");
             set_clock(s, now.get(..19).context("a date and a time")?)?;
-            run_load_for(s, 2_500, 1);
+            run_workload_for_jittered_duration(s, 2_500, 1);
             check_offset(s, "stand still", |offset_ms| offset_ms < -1_000)?;
             wait_for_load_progress(s)
         }
         Fault::ClockFast => {
             let before = clock_offset_ms(s, node)?;
             set_clock(s, "+0 x10")?;
-            run_load_for(s, 1_000, 1);
+            run_workload_for_jittered_duration(s, 1_000, 1);
             let first = clock_offset_ms(s, node)?;
-            run_load_for(s, 1_000, 1);
+            run_workload_for_jittered_duration(s, 1_000, 1);
             let gained = clock_offset_ms(s, node)? - first;
             ensure!(
                 gained > 5_000 && first > before,
@@ -135,7 +136,7 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
             let mut times_behind = 0;
             for step in ["+90", "-90", "+1", "-1", "+7200", "-7200"].iter().cycle().take(18) {
                 set_clock(s, step)?;
-                run_load_for(s, 50, 100);
+                run_workload_for_jittered_duration(s, 50, 100);
                 let offset_ms = clock_offset_ms(s, node)?;
                 times_ahead += u32::from(offset_ms > 80_000);
                 times_behind += u32::from(offset_ms < -80_000);
@@ -155,18 +156,18 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
 fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
     let correct_node = (slow_node + 1) % s.cluster.len();
     let leaders = s.cluster.shard_leaders(correct_node)?;
-    let led_shard = all_shards().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
-    let shard = led_shard.map_or_else(|| all_shards()[0], |(shard, _)| shard);
+    let led_shard = all_test_cluster_shard_ids().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
+    let shard = led_shard.map_or_else(|| all_test_cluster_shard_ids()[0], |(shard, _)| shard);
     let now = s.clock.now_ms();
 
     let send = |node: usize, name: &str, time: i64| -> Result<(u16, String)> {
         let labels = vec![
             ("__name__", "oracle".to_owned()),
             ("future", name.to_owned()),
-            ("instance", find_instance_in_shard(shard)?),
+            ("instance", find_instance_label_routed_to_shard(shard)?),
             ("job", "oracle".to_owned()),
         ];
-        let body = encode_write_request([(labels, vec![(time, 1.0)])]);
+        let body = encode_remote_write_v1_request([(labels, vec![(time, 1.0)])]);
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let mut client = Client::new(&s.cluster.addresses[node]);
         let (status, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;

@@ -8,8 +8,8 @@ use benches::http::{Client, percent_encode};
 
 use super::oversized::run_count_query;
 use super::wait_for_load_progress;
-use crate::oracle::encode_write_request;
-use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_shards, find_instance_in_shard};
+use crate::oracle::encode_remote_write_v1_request;
+use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
 
 /// The number of series that are deleted.
 const SERIES: usize = 60_000;
@@ -28,8 +28,8 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let run = now.to_string();
     // Give the series the same target labels as the writes that measure the latency, so that both
     // go to the same shard.
-    let shard = all_shards()[0];
-    let instance = find_instance_in_shard(shard)?;
+    let shard = all_test_cluster_shard_ids()[0];
+    let instance = find_instance_label_routed_to_shard(shard)?;
     let address = s.cluster.addresses[0].clone();
     let mut client = Client::new(&address).with_read_timeout(RECOVERY_TIMEOUT);
 
@@ -45,7 +45,7 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
             (labels, vec![(now - 60_000, 1.0), (now - 30_000, f64::from_bits(STALE_NAN))])
         });
 
-        let body = encode_write_request(series);
+        let body = encode_remote_write_v1_request(series);
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
         while !client

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 
-use super::{read_metric, run_load_for, run_load_until, wait_for_injected_syscalls, wait_for_load_progress};
+use super::{fetch_node_metric_value, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_injected_syscalls, wait_for_load_progress};
 use crate::node::LaunchOptions;
-use crate::scenario::{Scenario, all_shards};
+use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 use crate::trace::{SyscallInjector, count_faults_in_strace_output};
 
 /// The time within which writes must resume when a leader's disk is full: 3 s for the leadership
@@ -28,8 +28,8 @@ pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[us
             s.cluster.timeout_for_latency_limit(HANDOVER_TIMEOUT),
         )
         .and_then(|()| {
-            run_load_until(s, "nodes with full disks lead no shard", |s| {
-                let led_shards = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_leaders"));
+            run_workload_until_condition(s, "nodes with full disks lead no shard", |s| {
+                let led_shards = nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_leaders"));
                 Ok(led_shards.sum::<Result<u64>>()? == 0)
             })?;
             let status = s.cluster.fetch_status(nodes[0])?;
@@ -45,10 +45,10 @@ pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[us
     handover_result.context("I15: writes must continue while other nodes have space")?;
 
     wait_for_load_progress(s)?;
-    run_load_until(s, "the node leads again once there is space", |s| {
+    run_workload_until_condition(s, "the node leads again once there is space", |s| {
         // With more nodes than shards, some nodes lead no shard even when leadership is balanced.
-        let may_lead_nothing = s.cluster.len() > all_shards().len();
-        Ok(may_lead_nothing || read_metric(s, nodes[0], "isobar_replication_leaders")? > 0)
+        let may_lead_nothing = s.cluster.len() > all_test_cluster_shard_ids().len();
+        Ok(may_lead_nothing || fetch_node_metric_value(s, nodes[0], "isobar_replication_leaders")? > 0)
     })?;
     Ok(nodes.len() as u64)
 }
@@ -70,7 +70,7 @@ pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
     );
 
     wait_for_load_progress(s)?;
-    nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_refused_disk_full_total")).sum()
+    nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_refused_disk_full_total")).sum()
 }
 
 /// Fills the disks of `nodes` completely, and waits until the nodes have detected it.
@@ -83,8 +83,8 @@ fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
         .sum();
     ensure!(filled > 1 << 20, "the disks were already full");
 
-    let detection_result = run_load_until(s, "nodes notice that their disks are full", |s| {
-        let full = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_disk_full"));
+    let detection_result = run_workload_until_condition(s, "nodes notice that their disks are full", |s| {
+        let full = nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_disk_full"));
         Ok(full.collect::<Result<Vec<_>>>()?.iter().all(|full| *full == 1))
     });
     if detection_result.is_err() {
@@ -95,7 +95,7 @@ fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
 
 /// Makes a node's fsyncs fail: all of them (`"fdatasync:error=EIO"`) or only the first. The node
 /// must acknowledge nothing more, the others must continue, and a restart must repair it.
-pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, injection_spec: &str) -> Result<u64> {
+pub(super) fn inject_fsync_errors(s: &mut Scenario, node: usize, injection_spec: &str) -> Result<u64> {
     let injector =
         SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), injection_spec)?;
     wait_for_injected_syscalls(s, &injector, 1)?;
@@ -113,8 +113,8 @@ pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, injection_spec: &str) -
 /// Checks that a node reports the permanent failure of its WAL, and that the other nodes still
 /// serve writes sent through it.
 fn check_node_reports_wal_failure(s: &mut Scenario, node: usize) -> Result<()> {
-    run_load_until(s, "I16: the WAL failure is permanent", |s| {
-        Ok(read_metric(s, node, "isobar_log_failed")? == 1)
+    run_workload_until_condition(s, "I16: the WAL failure is permanent", |s| {
+        Ok(fetch_node_metric_value(s, node, "isobar_log_failed")? == 1)
     })?;
     let (code, reason) = s.cluster.running_node(node)?.http_get("/-/ready")?;
     ensure!(
@@ -132,7 +132,7 @@ fn check_node_reports_wal_failure(s: &mut Scenario, node: usize) -> Result<()> {
 
 /// Makes a node's file system read-only, as the kernel does after I/O errors.
 pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> {
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.disks.get(node).context("the node has no disk of its own")?.force_read_only()?;
     wait_for_load_progress(s)?;
     check_node_reports_wal_failure(s, node)?;
@@ -146,13 +146,14 @@ pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> 
 
 /// Makes reads of a node's files fail, then restarts it. The node must not serve results for data
 /// that it cannot read, and the others must continue.
-pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
+pub(super) fn inject_disk_read_errors(s: &mut Scenario, node: usize) -> Result<u64> {
     let injector =
         SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), "pread64:error=EIO")?;
     let address = s.cluster.running_node(node)?.address.clone();
 
-    // Data in memory needs no reads, so trigger a compaction of the data on disk.
-    let read_failed = run_load_until(s, "reads fail", |_| {
+    // Data in memory is served without disk reads, so force reads by triggering a compaction of the
+    // data on disk.
+    let read_failed = run_workload_until_condition(s, "reads fail", |_| {
         let cleaned = Client::new(&address).fetch_status_and_body(
             "POST",
             "/api/v1/admin/tsdb/clean_tombstones",
@@ -177,7 +178,7 @@ pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
 
 /// Starts a node while renames fail. It must either serve or report why it cannot start, and the
 /// others must continue.
-pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
+pub(super) fn inject_file_rename_errors(s: &mut Scenario, node: usize) -> Result<u64> {
     s.cluster.kill_node(node)?;
 
     let dir = tempfile::tempdir()?;

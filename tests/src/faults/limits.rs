@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME_TIMEOUT, run_load_until, wait_for_load_progress};
+use super::{RESUME_TIMEOUT, run_workload_until_condition, wait_for_load_progress};
 use crate::limits::{Cgroup, process_cpu_time, process_memory_bytes};
 use crate::scenario::Scenario;
 
@@ -65,7 +65,7 @@ pub(super) fn throttle_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
     let group = Cgroup::with_cpu_limit(percent)?;
     group.add_process(pid)?;
     let mut lower_at = s.clock.monotonic_time() + MEASUREMENT_WINDOW;
-    run_load_until(s, "the node is throttled", |s| {
+    run_workload_until_condition(s, "the node is throttled", |s| {
         if s.clock.monotonic_time() >= lower_at && percent > 1 {
             percent /= 2;
             group.set_cpu_limit(percent)?;

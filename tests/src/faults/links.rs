@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME_TIMEOUT, check_write_rejected, run_load_for, wait_for_load_progress};
+use super::{RESUME_TIMEOUT, assert_write_rejected_without_quorum, run_workload_for_jittered_duration, wait_for_load_progress};
 use crate::proxy::{Counters, LinkCondition, LinkEnd};
-use crate::scenario::{Scenario, all_shards};
+use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 
 pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, LinkEnd)]) -> Result<u64> {
     let both_ways = links.len() == s.cluster.peer_links(node).len();
     let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
 
     for (from, to) in links {
         s.cluster.proxy.set_link_faults(*from, *to, LinkCondition::fully_blocked());
     }
     wait_for_load_progress(s)?;
     if both_ways {
-        check_write_rejected(s, node)?;
+        assert_write_rejected_without_quorum(s, node)?;
     }
 
     let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;
@@ -31,7 +31,7 @@ pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, L
 
 /// Breaks the link between two nodes, in both directions and then in each one. Both nodes must
 /// still accept writes to every shard.
-pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
+pub(super) fn break_peer_link_and_check_writes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
     let forward = (LinkEnd::Node(first), LinkEnd::Node(second));
     let backward = (LinkEnd::Node(second), LinkEnd::Node(first));
     let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
@@ -43,7 +43,7 @@ pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Resul
 
         let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
         for node in [first, second] {
-            for shard in all_shards() {
+            for shard in all_test_cluster_shard_ids() {
                 let mut probe = s.new_probe_writer(Some(shard))?;
                 while !probe
                     .retry_or_send_next_write(&s.cluster.addresses[node])
@@ -76,9 +76,9 @@ pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
         for (from, to) in s.cluster.peer_links(node) {
             s.cluster.proxy.set_link_faults(from, to, LinkCondition::fully_blocked());
         }
-        run_load_for(s, 1_000, 1_500);
+        run_workload_for_jittered_duration(s, 1_000, 1_500);
         s.cluster.proxy.heal_links();
-        run_load_for(s, 100, 500);
+        run_workload_for_jittered_duration(s, 100, 500);
     }
 
     let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;
@@ -123,7 +123,7 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
             let bytes = s.random.next_random_below(30_000) as u64;
             s.cluster.proxy.reset_connection_after_bytes(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
         }
-        run_load_for(s, 100, 200);
+        run_workload_for_jittered_duration(s, 100, 200);
     }
 
     wait_for_load_progress(s)?;
@@ -152,7 +152,7 @@ pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
                 250 + s.random.next_random_below(4_000) as u64,
             );
         }
-        run_load_for(s, 50, 100);
+        run_workload_for_jittered_duration(s, 50, 100);
     }
 
     s.cluster.proxy.heal_links();

@@ -11,9 +11,9 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 
-use super::{RESUME_TIMEOUT, read_metric, wait_for_load_progress};
+use super::{RESUME_TIMEOUT, fetch_node_metric_value, wait_for_load_progress};
 use crate::limits::process_memory_bytes;
-use crate::oracle::encode_write_request;
+use crate::oracle::encode_remote_write_v1_request;
 use crate::scenario::Scenario;
 
 /// The number of concurrent clients in an overload test, across all nodes.
@@ -145,7 +145,7 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
         });
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
         let response =
-            client.send_request("POST", "/api/v1/write", &headers, &encode_write_request(series))?;
+            client.send_request("POST", "/api/v1/write", &headers, &encode_remote_write_v1_request(series))?;
         Ok((response.status, response.header("retry-after").is_some()))
     })?;
 
@@ -187,7 +187,7 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
 }
 
 /// Opens `count` connections to each node, and sends `text` over each.
-fn open_connections(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
+fn open_tcp_connections_to_all_nodes(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
     let mut streams = Vec::new();
     for node in 0..s.cluster.len() {
         let address = &s.cluster.running_node(node)?.address;
@@ -205,15 +205,15 @@ fn open_connections(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStr
 /// Opens connections that send half the headers or half a body, or do not read their responses, and
 /// sends an occasional byte over each.
 pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
-    let mut slow = open_connections(s, SLOW_CONNECTIONS, "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ")?;
-    slow.extend(open_connections(
+    let mut slow = open_tcp_connections_to_all_nodes(s, SLOW_CONNECTIONS, "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ")?;
+    slow.extend(open_tcp_connections_to_all_nodes(
         s,
         SLOW_CONNECTIONS,
         "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n",
     )?);
     // Open only a few connections that never read, because each costs as much as a reading client
     // until the socket buffers are full.
-    slow.extend(open_connections(
+    slow.extend(open_tcp_connections_to_all_nodes(
         s,
         UNREAD_CONNECTIONS,
         &"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200),
@@ -236,11 +236,11 @@ pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
 
 /// Opens ten thousand idle connections. Other clients must still be served.
 pub(super) fn run_idle_clients(s: &mut Scenario) -> Result<u64> {
-    let idle = open_connections(s, IDLE_CONNECTIONS / s.cluster.len(), "")?;
+    let idle = open_tcp_connections_to_all_nodes(s, IDLE_CONNECTIONS / s.cluster.len(), "")?;
     wait_for_load_progress(s)?;
 
     for node in 0..s.cluster.len() {
-        let connections = read_metric(s, node, "isobar_http_connections")?;
+        let connections = fetch_node_metric_value(s, node, "isobar_http_connections")?;
         ensure!(connections <= MAX_CONNECTIONS, "node {node} has {connections} connections");
     }
 

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::MAX_ENTRY_BYTES;
 
-use super::{run_load_until, wait_for_load_progress};
-use crate::oracle::encode_write_request;
+use super::{run_workload_until_condition, wait_for_load_progress};
+use crate::oracle::encode_remote_write_v1_request;
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
 /// The number of series in an oversized scrape or write request. There are few series with long
@@ -111,13 +111,13 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
             .all(|n| *n == expected))
     };
 
-    run_load_until(s, "every node returns the complete giant scrape", |s| all_nodes_return(s, SERIES))?;
+    run_workload_until_condition(s, "every node returns the complete giant scrape", |s| all_nodes_return(s, SERIES))?;
     wait_for_load_progress(s)?;
 
     target.drop_first_series.store(true, Ordering::SeqCst);
-    run_load_until(s, "the dropped series is stale", |s| all_nodes_return(s, SERIES - 1))?;
+    run_workload_until_condition(s, "the dropped series is stale", |s| all_nodes_return(s, SERIES - 1))?;
     check_scrapes_store_every_series(s, node)?;
-    run_load_until(s, "all other series continue", |s| all_nodes_return(s, SERIES - 1))?;
+    run_workload_until_condition(s, "all other series continue", |s| all_nodes_return(s, SERIES - 1))?;
 
     s.cluster.write_and_reload_config(node, "")?;
     wait_for_load_progress(s)?;
@@ -129,7 +129,7 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
 fn check_scrapes_store_every_series(s: &Scenario, node: usize) -> Result<()> {
     let since = s.clock.now_ms() as f64 / 1000.0;
     let mut times: Vec<f64> = Vec::new();
-    run_load_until(s, "two more scrapes succeed", |s| {
+    run_workload_until_condition(s, "two more scrapes succeed", |s| {
         let up = s.cluster.running_node(node)?.instant_query("up{job=\"giant\"}[1m]", None)?;
         // A scrape can time out on a busy machine, and the newest one may be partly committed.
         let committed = up[0]["values"].as_array().into_iter().flatten().rev().skip(1);
@@ -164,7 +164,7 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
             (labels, vec![(timestamp, n as f64)])
         });
 
-        let body = encode_write_request(series);
+        let body = encode_remote_write_v1_request(series);
         ensure!(body.len() > 2 * MAX_ENTRY_BYTES, "{} bytes are too few for a giant request", body.len());
 
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];

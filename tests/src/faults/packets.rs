@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{check_write_rejected, run_load_for, wait_for_load_progress};
+use super::{assert_write_rejected_without_quorum, run_workload_for_jittered_duration, wait_for_load_progress};
 use crate::packets::PacketNetwork;
 use crate::scenario::Scenario;
 
@@ -31,9 +31,9 @@ pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
 
 /// Drops all packets between a node and the others, in both directions.
 pub(super) fn partition_node(s: &mut Scenario, node: usize) -> Result<u64> {
-    run_load_for(s, 0, 300);
+    run_workload_for_jittered_duration(s, 0, 300);
     network_with_packet_filtering(s)?.isolate_node(node)?;
-    let outcome = wait_for_load_progress(s).and_then(|()| check_write_rejected(s, node));
+    let outcome = wait_for_load_progress(s).and_then(|()| assert_write_rejected_without_quorum(s, node));
     let dropped = network_with_packet_filtering(s)?.dropped_packets(node)?;
     network_with_packet_filtering(s)?.remove_drop_rules(node)?;
 

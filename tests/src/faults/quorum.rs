@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use benches::http::Client;
 
 use super::alerting::{alert_receivers, wait_for_notifying_node};
-use super::{run_load_for, run_load_until, wait_for_load_progress};
+use super::{run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress};
 use crate::alerts::PATH;
 use crate::scenario::Scenario;
 
@@ -57,7 +57,7 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         ensure!(status == 202, "storing a rule group: {status} {}", String::from_utf8_lossy(&body));
     }
 
-    run_load_until(s, "all incidents are notified", |s| {
+    run_workload_until_condition(s, "all incidents are notified", |s| {
         Ok(count_incident_alerts(&notified_alerts(s, start, "firing")?) == INCIDENTS)
     })?;
     let notifications_before_loss = alert_receivers(s)?.notifications_at(PATH).len();
@@ -70,23 +70,23 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
             s.cluster.running_node_indexes().into_iter().filter(|node| *node != survivor).collect();
         s.cluster.kill_nodes_simultaneously(&others)?;
 
-        run_load_until(s, "the survivor reports the loss", |s| {
+        run_workload_until_condition(s, "the survivor reports the loss", |s| {
             Ok(notified_alerts(s, from, "firing")?.contains(QUORUM_LOST_ALERT))
         })?;
-        run_load_until(s, "its web UI shows a banner", |s| shows_quorum_lost_banner(s, survivor))?;
+        run_workload_until_condition(s, "its web UI shows a banner", |s| shows_quorum_lost_banner(s, survivor))?;
         let (_, listed) = s.cluster.running_node(survivor)?.http_get("/api/v2/alerts")?;
         let missing = (0..INCIDENTS).find(|n| !listed.contains(&format!("\"Incident{n}\"")));
         ensure!(missing.is_none(), "I23: incident {missing:?} is not listed without a quorum: {listed}");
 
         s.cluster.restart_stopped_nodes()?;
         wait_for_load_progress(s)?;
-        run_load_until(s, "the loss is resolved", |s| {
+        run_workload_until_condition(s, "the loss is resolved", |s| {
             Ok(notified_alerts(s, from, "resolved")?.contains(QUORUM_LOST_ALERT))
         })?;
-        run_load_until(s, "the banner is gone", |s| Ok(!shows_quorum_lost_banner(s, survivor)?))?;
+        run_workload_until_condition(s, "the banner is gone", |s| Ok(!shows_quorum_lost_banner(s, survivor)?))?;
         // Wait longer than the alerts stay valid without a resend, so that a wrong resolution would
         // be noticed.
-        run_load_for(s, 6_000, 1);
+        run_workload_for_jittered_duration(s, 6_000, 1);
     }
 
     for status in ["resolved", "firing"] {

@@ -4,8 +4,8 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{read_metric, run_load_until, wait_for_load_progress};
-use crate::remote_write::{Series, Version, encode_v1, send_write_request};
+use super::{fetch_node_metric_value, run_workload_until_condition, wait_for_load_progress};
+use crate::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
 /// The names of the settings that the rolled-out configuration changes, as the cluster status
@@ -28,7 +28,7 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
     let alerts = s.cluster.alerts.as_ref().context("a cluster with alerts")?;
     let nodes = s.cluster.len();
     let mut steps_with_drift = 0;
-    for (config, forward) in [(alerts.changed_node_config()?, true), (alerts.node_config(), false)] {
+    for (config, forward) in [(alerts.write_alternative_node_config()?, true), (alerts.node_config(), false)] {
         for restarted in 0..nodes {
             s.cluster.stop_node(restarted)?;
             s.cluster.replace_config(restarted, &config)?;
@@ -37,16 +37,16 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
 
             let expected: &[&str] = if restarted + 1 == nodes { &[] } else { &CHANGED_SETTINGS };
             for node in 0..nodes {
-                run_load_until(s, &format!("node {node} shows drift in {expected:?}"), |s| {
+                run_workload_until_condition(s, &format!("node {node} shows drift in {expected:?}"), |s| {
                     Ok(fetch_settings_differing_between_nodes(s, node)? == expected)
                 })?;
             }
 
             if !expected.is_empty() {
                 steps_with_drift += 1;
-                run_load_until(s, "the metric shows drift", |s| {
+                run_workload_until_condition(s, "the metric shows drift", |s| {
                     let drift_counts =
-                        (0..nodes).map(|node| read_metric(s, node, "isobar_cluster_settings_drift"));
+                        (0..nodes).map(|node| fetch_node_metric_value(s, node, "isobar_cluster_settings_drift"));
                     Ok(drift_counts.sum::<Result<u64>>()? >= CHANGED_SETTINGS.len() as u64)
                 })?;
                 check_tenant_isolation(s, |node| (node <= restarted) == forward)?;
@@ -62,13 +62,13 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
 fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> Result<()> {
     for index in 0..s.cluster.len() {
         let node = s.cluster.running_node(index)?;
-        let body = encode_v1(&[
+        let body = encode_remote_write_v1(&[
             Series::from_labels(&[("__name__", "of_a_tenant")]).with_float(s.clock.now_ms(), 1.0)
         ]);
         let write = || send_write_request(&mut node.client(), Version::V1, Some("team-a"), &body);
         if has_tenancy(index) {
             // Retry the write, because shard leaders may still be changing after the restart.
-            run_load_until(s, "a node with tenancy stores the sample", |_| Ok(write()?.status == 204))?;
+            run_workload_until_condition(s, "a node with tenancy stores the sample", |_| Ok(write()?.status == 204))?;
         } else {
             let status = write()?.status;
             ensure!(status == 503, "node {index}, without tenancy, responded {status} to a tenant's sample");
@@ -76,7 +76,7 @@ fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> 
     }
 
     let mut found = Value::Null;
-    run_load_until(s, "a query succeeds", |s| {
+    run_workload_until_condition(s, "a query succeeds", |s| {
         Ok(s.cluster.running_node(0)?.instant_query("of_a_tenant", None).map(|result| found = result).is_ok())
     })?;
     ensure!(

@@ -1,12 +1,12 @@
-//! F12: a node's data directory is rolled back to an older state, as after a restored backup or a virtual
-//! machine's snapshot.
+//! Fault scenario F12: a node's data directory is rolled back to an older state, as after restoring
+//! a backup or a virtual machine's snapshot.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{run_load_for, wait_for_load_progress};
+use super::{run_workload_for_jittered_duration, wait_for_load_progress};
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
 /// The text that a node logs when it detects a stale data directory.
@@ -57,7 +57,7 @@ pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) 
         s.cluster.spawn_nodes(&[node, third])?;
         let mark = s.load.progress_snapshot();
         // Let the load run three times as long as a leader election takes.
-        run_load_for(s, 3_000, 500);
+        run_workload_for_jittered_duration(s, 3_000, 500);
         ensure!(
             s.load.writes_acked_since(&mark) == 0,
             "I13: rounds were acknowledged by nodes that lack earlier acknowledged rounds"

@@ -27,13 +27,13 @@ pub(super) fn eval_range_function(
         "resets" => pairs().filter(|(a, b)| b < a).count() as f64,
         "irate" | "idelta" => return Ok(instant_delta_or_rate(name == "irate", window)),
         "stddev_over_time" | "stdvar_over_time" if values().all(|v| v == first.1 && v.is_finite()) => 0.0,
-        "stddev_over_time" => variance(&values().collect::<Vec<_>>()).sqrt(),
-        "stdvar_over_time" => variance(&values().collect::<Vec<_>>()),
-        "quantile_over_time" => quantile(params[0], values().collect()),
+        "stddev_over_time" => population_variance(&values().collect::<Vec<_>>()).sqrt(),
+        "stdvar_over_time" => population_variance(&values().collect::<Vec<_>>()),
+        "quantile_over_time" => interpolated_quantile(params[0], values().collect()),
         "mad_over_time" if values().any(f64::is_nan) => f64::NAN,
         "mad_over_time" => {
-            let median = quantile(0.5, values().collect());
-            quantile(0.5, values().map(|v| (v - median).abs()).collect())
+            let median = interpolated_quantile(0.5, values().collect());
+            interpolated_quantile(0.5, values().map(|v| (v - median).abs()).collect())
         }
         "deriv" if window.len() < 2 => return Ok(None),
         "deriv" => regression_slope(window),
@@ -107,7 +107,7 @@ fn instant_delta_or_rate(is_counter: bool, window: &[(i64, f64)]) -> Option<f64>
 }
 
 /// Returns the population variance of `values`.
-pub(super) fn variance(values: &[f64]) -> f64 {
+pub(super) fn population_variance(values: &[f64]) -> f64 {
     let count = values.len() as f64;
     let mean = compensated_sum(values.iter().copied()) / count;
     if values.iter().all(|v| *v == values[0] && v.abs() < 1e154) {
@@ -122,7 +122,7 @@ pub(super) fn variance(values: &[f64]) -> f64 {
 
 /// Returns the `q`-quantile of `values`, with linear interpolation. NaN counts as the smallest
 /// value.
-pub(super) fn quantile(q: f64, mut values: Vec<f64>) -> f64 {
+pub(super) fn interpolated_quantile(q: f64, mut values: Vec<f64>) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;
     }

@@ -14,7 +14,7 @@ const NO_LOG_FLUSH: u32 = 2;
 
 /// Shuts down the file system that contains `root`, without writing anything more.
 #[allow(unsafe_code, reason = "no safe crate offers this ioctl")]
-pub(super) fn shut_down_without_flush(root: &Path) -> Result<()> {
+pub(super) fn shut_down_file_system_without_flush(root: &Path) -> Result<()> {
     let dir = File::open(root)?;
     let flag = NO_LOG_FLUSH;
     // SAFETY: the descriptor is open for the length of the call, and this ioctl reads one u32 through the pointer,

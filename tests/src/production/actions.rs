@@ -1,11 +1,12 @@
-//! The faults and operator actions of the schedule. Each verifies that it took effect, and leaves all nodes running.
+//! The faults and operator actions that the production scenario runs. Each verifies that it took
+//! effect, and leaves all nodes running.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::client::Api;
 use super::config::merge_json;
-use super::placement::{check_all_replicas_serve, check_replica_in_each_zone, find_member};
+use super::placement::{assert_all_replicas_are_leaders_or_followers, check_replica_in_each_zone, find_member};
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::workloads::history;
@@ -37,16 +38,16 @@ pub(super) const ROLLING_RESTART: Action =
 /// All faults and operator actions of the production scenario.
 pub const ACTIONS: &[Action] = &[
     ROLLING_RESTART,
-    Action::new("zone-loss", lose_zone_without_space_to_rebuild),
-    Action { soak_only: true, ..Action::new("zone-repair", lose_zone_with_space_to_rebuild) },
+    Action::new("zone-loss", kill_zone_without_space_to_rebuild_replicas),
+    Action { soak_only: true, ..Action::new("zone-repair", kill_zone_with_space_to_rebuild_replicas) },
     Action::new("drain", drain_node),
     Action::new("replace", replace_node),
     Action::new("recover", recovery::lose_quorum_and_recover),
-    Action::new("edit-config", edit_and_revert_config),
+    Action::new("edit-config", roll_out_and_revert_retention_typo),
     Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_retention_rule) },
     Action { needs_disks: true, ..Action::new("full-disk", fill_disk) },
     Action::new("flip-bit", flip_bit_in_day_file),
-    Action::new("second-region", second_region::degrade_and_restore_region_link),
+    Action::new("second-region", second_region::degrade_and_restore_network_between_regions),
     Action::new("restore", backups::run_restore_drill),
     Action {
         soak_only: true,
@@ -86,7 +87,7 @@ fn kill_zone(production: &mut Production) -> Result<()> {
     })
 }
 
-fn lose_zone_without_space_to_rebuild(production: &mut Production) -> Result<()> {
+fn kill_zone_without_space_to_rebuild_replicas(production: &mut Production) -> Result<()> {
     // Wait until the lowered size limit is in force. It takes effect only while all nodes can
     // confirm that their data fits.
     sleep_until_ms(production.size_limit.retention_size_effective_time_ms());
@@ -98,7 +99,7 @@ fn lose_zone_without_space_to_rebuild(production: &mut Production) -> Result<()>
         if status["notes"].to_string().contains("waiting for space") {
             return Ok(false);
         }
-        check_all_replicas_serve(&status).map(|()| true)
+        assert_all_replicas_are_leaders_or_followers(&status).map(|()| true)
     })?;
     if is_rebuilt {
         // Rebuilding is only correct if the replicas fit the size limit. Wait one retention
@@ -111,13 +112,13 @@ fn lose_zone_without_space_to_rebuild(production: &mut Production) -> Result<()>
     production.cluster.restart_stopped_nodes()
 }
 
-fn lose_zone_with_space_to_rebuild(production: &mut Production) -> Result<()> {
+fn kill_zone_with_space_to_rebuild_replicas(production: &mut Production) -> Result<()> {
     production.size_limit.raise_retention_size_to_default(&production.cluster)?;
     kill_zone(production)?;
 
     let api = production.random_node_api();
     retry_until_ok("the replicas are rebuilt in the other zones", || {
-        check_all_replicas_serve(&api.cluster_status()?)
+        assert_all_replicas_are_leaders_or_followers(&api.cluster_status()?)
     })?;
     production.await_progress_and_verify_workloads()?;
     production.cluster.restart_stopped_nodes()
@@ -138,7 +139,7 @@ fn drain_node(production: &mut Production) -> Result<()> {
         let status = api.cluster_status()?;
         if check_replica_in_each_zone(&status).is_ok() {
             ensure!(find_member(&status, name)?["replicas"] == 0, "{status}");
-            check_all_replicas_serve(&status)?;
+            assert_all_replicas_are_leaders_or_followers(&status)?;
         }
         Ok(status)
     })?;
@@ -160,7 +161,7 @@ fn replace_node(production: &mut Production) -> Result<()> {
 }
 
 /// Rolls out a change with a typo that would delete the long-term history, and reverts it within `retention-delay`.
-fn edit_and_revert_config(production: &mut Production) -> Result<()> {
+fn roll_out_and_revert_retention_typo(production: &mut Production) -> Result<()> {
     let original = production.config.document.to_string();
     let mistyped = original.replace(history::ARCHIVE_SELECTOR, &history::ARCHIVE_SELECTOR.replace("=~", "="));
     let mut edited: Value = serde_json::from_str(&mistyped)?;
@@ -221,7 +222,7 @@ fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
     // from its cache.
     production.cluster.kill_node(node)?;
 
-    let files = history::history_day_files(&production.cluster.data_dir(node))?;
+    let files = history::list_day_files_of_history_workload(&production.cluster.data_dir(node))?;
     ensure!(!files.is_empty(), "the node has no day files");
     let path = &files[production.random.next_random_below(files.len())];
     let mut corrupt = std::fs::read(path)?;

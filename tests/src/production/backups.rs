@@ -19,12 +19,12 @@ use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
 
-fn file_url(path: &Path) -> String {
+fn path_to_file_url(path: &Path) -> String {
     format!("file://{}", path.display())
 }
 
 pub(super) fn configure_backups(config: &mut Config) {
-    let destination = file_url(&config.file_path(REPOSITORY));
+    let destination = path_to_file_url(&config.file_path(REPOSITORY));
     config.merge_config_fragment(
         json!({"isobar": {"backup": {"destination": destination, "interval": "8s", "keep": 2}}}),
     );
@@ -36,7 +36,7 @@ fn extract_date_time_digits(text: &str) -> String {
     text.chars().filter(char::is_ascii_digit).take("YYYYMMDDhhmmss".len()).collect()
 }
 
-fn wait_for_backup_after(config: &Config, time_ms: i64) -> Result<()> {
+fn wait_for_backup_newer_than(config: &Config, time_ms: i64) -> Result<()> {
     retry_until_ok("a new scheduled backup is complete", || {
         let (newest, _) =
             list_files(&config.file_path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
@@ -53,7 +53,7 @@ fn restore_newest_backup(config: &Config, data: &Path, flags: &[&str]) -> Result
     let output = Command::new(binary_path())
         .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
         .args(flags)
-        .arg(file_url(&config.file_path(REPOSITORY)))
+        .arg(path_to_file_url(&config.file_path(REPOSITORY)))
         .output()?;
     ensure!(output.status.success(), "I28 restore: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
@@ -62,7 +62,7 @@ fn restore_newest_backup(config: &Config, data: &Path, flags: &[&str]) -> Result
 /// Checks that a backup from the last minute exists and can be restored, with all its objects
 /// present and intact.
 pub(super) fn check_newest_backup_is_restorable(config: &Config) -> Result<()> {
-    wait_for_backup_after(config, now_ms() - 60_000)?;
+    wait_for_backup_newer_than(config, now_ms() - 60_000)?;
     restore_newest_backup(config, &tempfile::tempdir()?.path().join("data"), &[])
 }
 
@@ -119,7 +119,7 @@ impl RestoredNode {
     ) -> Result<Self> {
         let config = &production.config;
         let as_of_ms = now_ms().max(production.size_limit.retention_size_effective_time_ms());
-        wait_for_backup_after(config, as_of_ms)?;
+        wait_for_backup_newer_than(config, as_of_ms)?;
 
         let directory = tempfile::tempdir()?;
         let data = directory.path().join("data");
@@ -131,7 +131,7 @@ impl RestoredNode {
             &mut document,
             json!({
                 "rule_files": [config.write_file("restored-rules.yml", &rules)?],
-                "isobar": {"backup": {"destination": file_url(&directory.path().join(REPOSITORY))}},
+                "isobar": {"backup": {"destination": path_to_file_url(&directory.path().join(REPOSITORY))}},
             }),
         );
 

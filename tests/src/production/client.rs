@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::wait::retry_until_ok;
 use crate::cluster::Cluster;
-use crate::remote_write::{Series, encode_v1};
+use crate::remote_write::{Series, encode_remote_write_v1};
 use crate::tls::User;
 
 pub(super) struct Request {
@@ -26,7 +26,7 @@ impl Request {
     }
 
     pub(super) fn remote_write(series: &[Series]) -> Result<Self> {
-        let body = snap::raw::Encoder::new().compress_vec(&encode_v1(series))?;
+        let body = snap::raw::Encoder::new().compress_vec(&encode_remote_write_v1(series))?;
         let mut request = Self::post("/api/v1/write", "application/x-protobuf", body);
         request.headers.push(("Content-Encoding", "snappy"));
         Ok(request)
@@ -123,7 +123,7 @@ impl Api {
 
         let mut result = Vec::new();
         for series in data["result"].as_array().context("no result")? {
-            let samples = array_items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
+            let samples = json_array_items(&series["values"]).iter().chain(series.get("value")).map(parse_api_response_sample);
             // Drop the region label, so that the workloads, which write to one region, see the same
             // results while a second region is configured.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();
@@ -146,12 +146,12 @@ impl Api {
     }
 }
 
-fn parse_sample(pair: &Value) -> Result<(i64, f64)> {
+fn parse_api_response_sample(pair: &Value) -> Result<(i64, f64)> {
     let seconds = pair[0].as_f64().context("no timestamp")?;
     Ok(((seconds * 1000.0).round() as i64, pair[1].as_str().context("no value")?.parse()?))
 }
 
 /// Returns the elements of a JSON array, or an empty slice for any other value.
-pub(super) fn array_items(value: &Value) -> &[Value] {
+pub(super) fn json_array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::client::{Api, array_items};
+use super::client::{Api, json_array_items};
 use super::wait::retry_until_ok;
 use super::{NODES, ZONES};
 use crate::cluster::is_healthy_status;
 
 pub(super) fn find_member<'a>(status: &'a Value, name: &str) -> Result<&'a Value> {
-    let member = array_items(&status["members"]).iter().find(|member| member["name"] == name);
+    let member = json_array_items(&status["members"]).iter().find(|member| member["name"] == name);
     member.with_context(|| format!("node {name} is not a member"))
 }
 
 /// Checks that each shard will have a replica in each zone once the current moves are complete.
 pub(super) fn check_replica_in_each_zone(status: &Value) -> Result<()> {
     for shard in status["shards"].as_array().context("no shards")? {
-        let zones: BTreeSet<&str> = array_items(&shard["replicas"])
+        let zones: BTreeSet<&str> = json_array_items(&shard["replicas"])
             .iter()
             .filter(|replica| replica["leaving"] == false)
             .filter_map(|replica| {
-                array_items(&status["members"]).iter().find(|member| member["node"] == replica["node"])
+                json_array_items(&status["members"]).iter().find(|member| member["node"] == replica["node"])
             })
             .filter_map(|member| member["zone"].as_str())
             .collect();
@@ -32,24 +32,24 @@ pub(super) fn check_replica_in_each_zone(status: &Value) -> Result<()> {
 }
 
 /// Checks that every replica is a leader or a follower, and that none is being moved.
-pub(super) fn check_all_replicas_serve(status: &Value) -> Result<()> {
+pub(super) fn assert_all_replicas_are_leaders_or_followers(status: &Value) -> Result<()> {
     let mut replicas =
-        array_items(&status["shards"]).iter().flat_map(|shard| array_items(&shard["replicas"]));
+        json_array_items(&status["shards"]).iter().flat_map(|shard| json_array_items(&shard["replicas"]));
     let all_serve = replicas.all(|replica| replica["state"] == "leader" || replica["state"] == "follower");
-    ensure!(all_serve && array_items(&status["moves"]).is_empty(), "{status}");
+    ensure!(all_serve && json_array_items(&status["moves"]).is_empty(), "{status}");
     Ok(())
 }
 
 /// Triggers rebalancing and waits until the cluster is healthy and balanced. Automatic rebalancing
 /// would start only after a minute.
-pub(super) fn wait_until_balanced(api: &Api) -> Result<()> {
+pub(super) fn rebalance_cluster_and_wait(api: &Api) -> Result<()> {
     retry_until_ok("the cluster is healthy and balanced", || {
         let status = api.cluster_status()?;
         ensure!(is_healthy_status(&status, NODES), "{status}");
-        check_all_replicas_serve(&status)?;
+        assert_all_replicas_are_leaders_or_followers(&status)?;
 
         let started = api.post_without_body("/api/v1/cluster/rebalance")?;
-        ensure!(array_items(&started["moves"]).is_empty(), "{started}");
+        ensure!(json_array_items(&started["moves"]).is_empty(), "{started}");
         check_replica_in_each_zone(&status)
     })
 }

@@ -5,7 +5,7 @@ use benches::http::percent_encode;
 use model::time::format_rfc3339;
 use serde_json::Value;
 
-use super::client::{Api, array_items};
+use super::client::{Api, json_array_items};
 use super::placement::find_member;
 use super::wait::now_ms;
 use super::{NODES, Production, SHARDS};
@@ -23,8 +23,8 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     pause_replica_repair_until(&api, now_ms() + 3_600_000)?;
     production.size_limit.raise_retention_size_to_default(&production.cluster)?;
 
-    // Without the first node, every write needs the surviving replica, so the recovery must keep
-    // all acknowledged writes.
+    // Once the first of the three replicas is killed, every write needs the final survivor for its
+    // quorum. The survivor thus has all acknowledged writes, and the recovery must keep them.
     production.cluster.kill_node(first)?;
     production.await_progress_and_verify_workloads()?;
     production.cluster.kill_node(second)?;
@@ -50,7 +50,7 @@ fn nodes_hosting_shard(production: &Production, status: &Value, shard: &Value) -
         };
         (0..NODES).find(has_replica).with_context(|| format!("no node has the replica {replica}"))
     };
-    array_items(&shard["replicas"]).iter().map(node_of).collect()
+    json_array_items(&shard["replicas"]).iter().map(node_of).collect()
 }
 
 fn pause_replica_repair_until(api: &Api, time_ms: i64) -> Result<()> {

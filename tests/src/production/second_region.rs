@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::incidents::{ALERT, Incidents};
-use super::client::{Api, Request, array_items};
+use super::client::{Api, Request, json_array_items};
 use super::config::merge_json;
 use super::region_link::{LinkState, RegionLink};
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
@@ -33,7 +33,7 @@ struct TwoRegions {
     _directory: TempDir,
 }
 
-pub(super) fn degrade_and_restore_region_link(production: &mut Production) -> Result<()> {
+pub(super) fn degrade_and_restore_network_between_regions(production: &mut Production) -> Result<()> {
     let mut regions = TwoRegions::start(production)?;
     let outcome = regions.run_region_link_fault_scenario(production);
     let us_log = regions.us.kill_and_take_log()?.join("\n");
@@ -159,16 +159,17 @@ impl TwoRegions {
         })
     }
 
-    /// Waits until both regions fire for the live incidents and no others, and all notifications have arrived.
+    /// Waits until both regions fire alerts for exactly the ongoing simulated incidents, and all
+    /// notifications have arrived.
     fn wait_until_regions_agree(&self) -> Result<()> {
         for (api, region) in self.apis.iter().zip(NAMES) {
-            self.incidents.wait_until_unless_wrongly_notified(
+            self.incidents.wait_for_condition_failing_on_wrong_notification(
                 &format!("{region} fires for the live incidents"),
                 || {
                     let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
                     let alerts: Value =
                         serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
-                    let mut firing: Vec<&str> = array_items(&alerts)
+                    let mut firing: Vec<&str> = json_array_items(&alerts)
                         .iter()
                         .filter_map(|alert| alert["labels"]["instance"].as_str())
                         .collect();

@@ -27,7 +27,7 @@ pub(super) fn almost_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
-fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, compare_reset_hint: bool) -> bool {
+fn histogram_matches_expected(expected: &Histogram, actual: &ResultHistogram, compare_reset_hint: bool) -> bool {
     let actual = match actual {
         ResultHistogram::Complete(actual) => actual,
         ResultHistogram::Json(actual) => {
@@ -94,7 +94,7 @@ fn find_expected_series<'e>(eval: &'e Eval, labels: &Labels) -> Result<&'e Expec
         .ok_or_else(|| format!("unexpected metric {labels:?} in result"))
 }
 
-fn check_no_series_missing(eval: &Eval, found: &[&Labels]) -> Result<(), String> {
+fn check_no_expected_series_missing(eval: &Eval, found: &[&Labels]) -> Result<(), String> {
     match eval.series.iter().find(|e| !found.contains(&&e.labels)) {
         None => Ok(()),
         Some(e) => Err(format!("expected metric {:?} not found", e.labels)),
@@ -104,8 +104,8 @@ fn check_no_series_missing(eval: &Eval, found: &[&Labels]) -> Result<(), String>
 /// Checks the value of a query against the expectation of `eval`.
 pub(super) fn verify_expected_query_value(eval: &Eval, value: &Value) -> Result<(), String> {
     match value {
-        Value::Matrix(series) => check_matrix(eval, series),
-        Value::Vector(samples) => check_vector(eval, samples),
+        Value::Matrix(series) => check_expected_matrix_result(eval, series),
+        Value::Vector(samples) => check_expected_vector_result(eval, samples),
         Value::Scalar(value) => match eval.scalar {
             None => Err(format!("expected vector or matrix result, but got scalar {value}")),
             Some(expected) if almost_equal(expected, *value) => Ok(()),
@@ -122,7 +122,7 @@ pub(super) fn verify_expected_query_value(eval: &Eval, value: &Value) -> Result<
     }
 }
 
-fn check_matrix(eval: &Eval, series: &[MatrixSeries]) -> Result<(), String> {
+fn check_expected_matrix_result(eval: &Eval, series: &[MatrixSeries]) -> Result<(), String> {
     if eval.ordered {
         return Err("expected ordered result, but query returned a matrix".into());
     }
@@ -148,7 +148,7 @@ fn check_matrix(eval: &Eval, series: &[MatrixSeries]) -> Result<(), String> {
                     }
                 },
                 SeriesValue::Histogram { histogram, hint_set } => match histograms.next() {
-                    Some((at, actual)) if *at == time && histogram_matches(histogram, actual, *hint_set) => {}
+                    Some((at, actual)) if *at == time && histogram_matches_expected(histogram, actual, *hint_set) => {}
                     other => {
                         let got = other.map(|(at, actual)| (at, format_result_histogram(actual)));
                         let expected_text = format_histogram(histogram);
@@ -169,10 +169,10 @@ fn check_matrix(eval: &Eval, series: &[MatrixSeries]) -> Result<(), String> {
         }
     }
 
-    check_no_series_missing(eval, &series.iter().map(|s| &s.labels).collect::<Vec<_>>())
+    check_no_expected_series_missing(eval, &series.iter().map(|s| &s.labels).collect::<Vec<_>>())
 }
 
-fn check_vector(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), String> {
+fn check_expected_vector_result(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), String> {
     if eval.scalar.is_some() {
         return Err("expected scalar result, but got vector".into());
     }
@@ -188,7 +188,7 @@ fn check_vector(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), St
         let is_match = match (expected.values.first(), value) {
             (Some(SeriesValue::Float(e)), SampleValue::Float(a)) => almost_equal(*e, *a),
             (Some(SeriesValue::Histogram { histogram, hint_set }), SampleValue::Histogram(a)) => {
-                histogram_matches(histogram, a, *hint_set)
+                histogram_matches_expected(histogram, a, *hint_set)
             }
             (Some(SeriesValue::Omitted) | None, SampleValue::Float(a)) => almost_equal(0.0, *a),
             _ => false,
@@ -202,7 +202,7 @@ fn check_vector(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), St
         }
     }
 
-    check_no_series_missing(eval, &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>())
+    check_no_expected_series_missing(eval, &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>())
 }
 
 fn format_sample_value(value: &SampleValue) -> String {
@@ -213,7 +213,7 @@ fn format_sample_value(value: &SampleValue) -> String {
 }
 
 /// Checks the rendered warning and info annotations against the expectation of `eval`.
-pub(super) fn check_annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
+pub(super) fn check_expected_query_annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
     if eval.expects_any_warning && warnings.is_empty() {
         return Err("expected warnings but got none".into());
     }
@@ -221,8 +221,8 @@ pub(super) fn check_annotations(eval: &Eval, warnings: &[String], infos: &[Strin
         return Err("expected info annotations but got none".into());
     }
 
-    check_annotations_of_kind("warn", &eval.warnings, warnings)?;
-    check_annotations_of_kind("info", &eval.infos, infos)?;
+    check_expected_annotations_of_severity("warn", &eval.warnings, warnings)?;
+    check_expected_annotations_of_severity("info", &eval.infos, infos)?;
 
     if eval.expects_no_warning && !warnings.is_empty() {
         return Err(format!("unexpected warnings {warnings:?}"));
@@ -233,7 +233,7 @@ pub(super) fn check_annotations(eval: &Eval, warnings: &[String], infos: &[Strin
     Ok(())
 }
 
-fn check_annotations_of_kind(
+fn check_expected_annotations_of_severity(
     kind: &str,
     expected: &[MessageMatcher],
     actual: &[String],
@@ -251,7 +251,7 @@ fn check_annotations_of_kind(
 }
 
 /// Checks the error message of a query that is expected to fail.
-pub(super) fn check_error(expected: &[MessageMatcher], actual: &str) -> Result<(), String> {
+pub(super) fn check_expected_query_error(expected: &[MessageMatcher], actual: &str) -> Result<(), String> {
     match expected.iter().find(|e| !e.matches(actual)) {
         None => Ok(()),
         Some(e) => Err(format!("expected error {:?}, got {actual:?}", e.as_str())),

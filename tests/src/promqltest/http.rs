@@ -12,9 +12,10 @@ use super::run::{Outcome, Store, run_promql_script_on_store};
 use super::script::{Eval, Load};
 use crate::remote_write::{self, Series, Version};
 
-/// The flags that nodes must be started with. `type-and-unit-labels` is off, as in upstream's runs:
-/// with it, `rate` recognizes counters by their type, and would add an annotation in the two `eval`
-/// commands whose series have no type.
+/// The flags that nodes must be started with to run PromQL test scripts. The feature
+/// `type-and-unit-labels` is off, as in Prometheus's own test runs: with it, `rate` recognizes
+/// counters by their type, and would add an unexpected annotation in two `eval` commands whose
+/// series have no type.
 pub const FLAGS: &[&str] = &[
     "--tenancy.enabled",
     "--storage.tsdb.retention.time=0s",
@@ -35,7 +36,8 @@ pub struct RemoteRunner {
     clients: VecDeque<Client>,
     /// The number of tenants used so far. The ID of the current tenant is derived from it.
     tenant_count: usize,
-    /// The reason why the current tenant's data differs from the script, if a write was rejected.
+    /// The error of a rejected write, after which the current tenant's data no longer matches what
+    /// the test script loaded.
     write_error: Option<String>,
 }
 
@@ -64,7 +66,7 @@ impl RemoteRunner {
 
     fn write_series(&mut self, series: &[Series]) -> Result<(), String> {
         let tenant = self.current_tenant();
-        let body = remote_write::encode_v2(series);
+        let body = remote_write::encode_remote_write_v2(series);
         let response =
             remote_write::send_write_request(self.next_client(), Version::V2, Some(&tenant), &body)
                 .map_err(|e| format!("{e:#}"))?;
@@ -145,7 +147,7 @@ impl Store for RemoteRunner {
 
         let body = serde_json::from_slice(&body)
             .map_err(|e| format!("{status} {}: {e}", String::from_utf8_lossy(&body)))?;
-        query_result::parse_response(&body)
+        query_result::parse_query_api_response(&body)
     }
 
     fn skip_reason(&self, eval: &Eval) -> Option<String> {

@@ -15,4 +15,4 @@ mod run;
 mod script;
 
 pub use http::{FLAGS, RemoteRunner};
-pub use run::{Failure, Mode, Outcome, run_script_in_memory};
+pub use run::{Failure, Mode, Outcome, run_promql_test_script_in_memory};

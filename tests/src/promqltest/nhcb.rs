@@ -18,7 +18,7 @@ struct ClassicHistogram {
 }
 
 /// Converts all classic histograms in `series` to native ones, ordered by series and time.
-pub(super) fn convert_classic_histograms(
+pub(super) fn convert_classic_histograms_to_native(
     series: &[LoadedSeries],
 ) -> Result<Vec<(Labels, i64, Histogram)>, String> {
     let mut by_series: BTreeMap<Labels, BTreeMap<i64, ClassicHistogram>> = BTreeMap::new();
@@ -55,13 +55,13 @@ pub(super) fn convert_classic_histograms(
     let mut converted = Vec::new();
     for (labels, by_time) in by_series {
         for (time, classic) in by_time {
-            converted.push((labels.clone(), time, to_native_histogram(classic)?));
+            converted.push((labels.clone(), time, classic_to_custom_buckets_histogram(classic)?));
         }
     }
     Ok(converted)
 }
 
-fn to_native_histogram(mut classic: ClassicHistogram) -> Result<Histogram, String> {
+fn classic_to_custom_buckets_histogram(mut classic: ClassicHistogram) -> Result<Histogram, String> {
     classic.buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     classic.buckets.dedup_by(|next, kept| next.0 == kept.0);
     let last = classic.buckets.last().copied();

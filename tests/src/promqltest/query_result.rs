@@ -82,7 +82,7 @@ impl From<engine::Value> for Value {
 
 /// Parses a response of `/api/v1/query` or `query_range` into the result or the query's error
 /// message. The outer error means that the response is malformed.
-pub(super) fn parse_response(body: &Json) -> Result<Result<QueryResult, String>, String> {
+pub(super) fn parse_query_api_response(body: &Json) -> Result<Result<QueryResult, String>, String> {
     if body["status"] == "error" {
         let text = body["error"].as_str().ok_or("an error without text")?;
         // The API reports a parse error as an invalid parameter.
@@ -106,7 +106,7 @@ pub(super) fn parse_response(body: &Json) -> Result<Result<QueryResult, String>,
         Some("vector") => {
             Value::Vector(result_array()?.iter().map(parse_vector_sample).collect::<Result<_, _>>()?)
         }
-        Some("scalar") => Value::Scalar(parse_number(&result[1])?),
+        Some("scalar") => Value::Scalar(parse_float_from_json_string(&result[1])?),
         Some("string") => Value::String(result[1].as_str().ok_or("a string without text")?.to_owned()),
         other => return Err(format!("unknown type of result {other:?}")),
     };
@@ -119,7 +119,7 @@ fn parse_matrix_series(series: &Json) -> Result<MatrixSeries, String> {
         labels: parse_labels(&series["metric"])?,
         floats: points("values")
             .iter()
-            .map(|p| Ok((parse_timestamp(p)?, parse_number(&p[1])?)))
+            .map(|p| Ok((parse_timestamp(p)?, parse_float_from_json_string(&p[1])?)))
             .collect::<Result<_, String>>()?,
         histograms: points("histograms")
             .iter()
@@ -131,7 +131,7 @@ fn parse_matrix_series(series: &Json) -> Result<MatrixSeries, String> {
 fn parse_vector_sample(sample: &Json) -> Result<(Labels, SampleValue), String> {
     let labels = parse_labels(&sample["metric"])?;
     let value = match (&sample["value"], &sample["histogram"]) {
-        (Json::Array(point), _) => SampleValue::Float(parse_number(&point[1])?),
+        (Json::Array(point), _) => SampleValue::Float(parse_float_from_json_string(&point[1])?),
         (_, Json::Array(point)) => SampleValue::Histogram(ResultHistogram::Json(parse_histogram(&point[1])?)),
         _ => return Err(format!("a sample without a value: {sample}")),
     };
@@ -149,7 +149,7 @@ fn parse_timestamp(point: &Json) -> Result<i64, String> {
     Ok((seconds * 1000.0).round() as i64)
 }
 
-fn parse_number(text: &Json) -> Result<f64, String> {
+fn parse_float_from_json_string(text: &Json) -> Result<f64, String> {
     let text = text.as_str().ok_or_else(|| format!("a number that is no string: {text}"))?;
     model::number::parse_float(text).map_err(|e| format!("{text}: {e}"))
 }
@@ -158,11 +158,11 @@ fn parse_histogram(json: &Json) -> Result<JsonHistogram, String> {
     let buckets = json["buckets"].as_array().map_or(&[][..], Vec::as_slice);
     let bucket = |b: &Json| -> Result<(u8, f64, f64, f64), String> {
         let boundary_rule = b[0].as_u64().ok_or_else(|| format!("a bucket without bounds: {b}"))?;
-        Ok((boundary_rule as u8, parse_number(&b[1])?, parse_number(&b[2])?, parse_number(&b[3])?))
+        Ok((boundary_rule as u8, parse_float_from_json_string(&b[1])?, parse_float_from_json_string(&b[2])?, parse_float_from_json_string(&b[3])?))
     };
     Ok(JsonHistogram {
-        count: parse_number(&json["count"])?,
-        sum: parse_number(&json["sum"])?,
+        count: parse_float_from_json_string(&json["count"])?,
+        sum: parse_float_from_json_string(&json["sum"])?,
         buckets: buckets.iter().map(bucket).collect::<Result<_, _>>()?,
     })
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use engine::histograms::is_reset_ignoring_hint;
+use engine::histograms::is_histogram_counter_reset_ignoring_hint;
 use engine::{EvalContext, Features};
 use model::histogram::ResetHint;
 use model::seam::QueryBudget;
@@ -17,7 +17,7 @@ use regex::Regex;
 use super::compare;
 use super::query_result::{QueryResult, SampleValue, Value};
 use super::script::{self, Command, Eval, Load};
-use crate::simulated_cluster::{SimulatedCluster, check_same_outcome, evaluate_locally};
+use crate::simulated_cluster::{SimulatedCluster, check_query_results_and_annotations_match, evaluate_query_without_distribution};
 
 /// An `eval` that did not return the expected result.
 #[derive(Clone, Debug)]
@@ -78,14 +78,14 @@ pub enum Mode {
 
 /// Runs the script `text` over series in memory. An error means that the script itself cannot be
 /// parsed.
-pub fn run_script_in_memory(text: &str, mode: Mode) -> Result<Outcome, String> {
+pub fn run_promql_test_script_in_memory(text: &str, mode: Mode) -> Result<Outcome, String> {
     run_promql_script_on_store(&mut MemoryStore { source: MemorySource::new(), mode, cluster: None }, text)
 }
 
 pub(super) fn run_promql_script_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
     store.clear();
     let mut outcome = Outcome::default();
-    for command in script::parse_script(text)? {
+    for command in script::parse_promqltest_script(text)? {
         match command {
             Command::Clear => store.clear(),
             Command::Load(load) => store.load_series(&load)?,
@@ -166,12 +166,12 @@ impl Store for MemoryStore {
                 ..EvalContext::for_instant_query(TenantId::anonymous(), start, QueryBudget::unlimited())
             };
 
-            let result = evaluate_locally(&expr, grid, &self.source, &ctx);
+            let result = evaluate_query_without_distribution(&expr, grid, &self.source, &ctx);
             if let Mode::Distributed { shards, nodes } = self.mode {
                 let cluster = self
                     .cluster
                     .get_or_insert_with(|| SimulatedCluster::from_source(&self.source, shards, nodes));
-                check_same_outcome(&result, &cluster.evaluate(&expr, grid, &ctx), text)
+                check_query_results_and_annotations_match(&result, &cluster.evaluate(&expr, grid, &ctx), text)
                     .map_err(|e| format!("by parts: {e}"))?;
             }
 
@@ -209,7 +209,7 @@ impl ResetHintTracker {
             (ResetHint::Gauge, _) => ResetHint::Gauge,
             (ResetHint::Reset, _) => ResetHint::Unknown,
             (_, Some(previous)) if previous.reset_hint != ResetHint::Gauge => {
-                let is_discontinuous = layout(&h) != layout(previous) || is_reset_ignoring_hint(&h, previous);
+                let is_discontinuous = layout(&h) != layout(previous) || is_histogram_counter_reset_ignoring_hint(&h, previous);
                 if is_discontinuous { ResetHint::Unknown } else { ResetHint::NotReset }
             }
             _ => ResetHint::Unknown,
@@ -227,11 +227,11 @@ fn verify_query_result_or_error(
     outcome: Result<QueryResult, String>,
 ) -> Result<Option<Value>, String> {
     match (outcome, &eval.expected_errors) {
-        (Err(error), Some(expected)) => compare::check_error(expected, &error).map(|()| None),
+        (Err(error), Some(expected)) => compare::check_expected_query_error(expected, &error).map(|()| None),
         (Err(error), None) => Err(format!("failed: {error}")),
         (Ok(_), Some(_)) => Err("expected an error but got none".into()),
         (Ok(result), None) => {
-            compare::check_annotations(eval, &result.warnings, &result.infos)?;
+            compare::check_expected_query_annotations(eval, &result.warnings, &result.infos)?;
             compare::verify_expected_query_value(eval, &result.value)?;
             Ok(Some(result.value))
         }
@@ -321,8 +321,8 @@ fn add_at_modifier_to_selectors(expr: &mut Expr, time: i64) -> bool {
         ExprKind::Selector(s) => pin(&mut s.modifiers.at),
         ExprKind::Matrix(m) => pin(&mut m.selector.modifiers.at),
         ExprKind::Subquery(s) => {
-            // The inner expression needs no `@` modifier, because it is evaluated relative to the
-            // subquery's.
+            // The expression inside the subquery needs no `@` modifier, because it is evaluated
+            // relative to the subquery's own `@` time.
             pin(&mut s.modifiers.at);
             return false;
         }

@@ -31,7 +31,7 @@ impl Load {
     pub(super) fn series_to_load(&self) -> Result<Vec<LoadedSeries>, String> {
         let mut series = self.series.clone();
         if self.with_nhcb {
-            for (labels, time, histogram) in nhcb::convert_classic_histograms(&self.series)? {
+            for (labels, time, histogram) in nhcb::convert_classic_histograms_to_native(&self.series)? {
                 let value = SeriesValue::Histogram { histogram: Box::new(histogram), hint_set: false };
                 match series.last_mut() {
                     Some((last, samples)) if *last == labels => samples.push((time, value, 0)),
@@ -93,8 +93,8 @@ pub(super) struct Eval {
     pub(super) scalar: Option<f64>,
     pub(super) string: Option<String>,
     pub(super) series: Vec<ExpectedSeries>,
-    /// Whether the result is a range vector or a string, so that the query is not re-run as a range
-    /// query.
+    /// Whether the expected result is a range vector or a string. Such an instant query is not run
+    /// again as a range query.
     pub(super) only_instant: bool,
 }
 
@@ -103,14 +103,14 @@ fn combine_histograms(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Hi
     engine::histograms::add_or_subtract_histograms(a, b, subtract).map_err(|e| e.to_string())
 }
 
-fn parse_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
+fn parse_promqltest_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
     let series = parse_series_description(line, &ParseOptions::ALL).map_err(|e| e.to_string())?;
     let values = series.expand_series_notation(&mut combine_histograms)?;
     Ok((series.labels, values))
 }
 
 /// Parses the commands of a script. An error includes the line number.
-pub(super) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
+pub(super) fn parse_promqltest_script(text: &str) -> Result<Vec<Command>, String> {
     let lines: Vec<&str> =
         text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
     let mut commands = Vec::new();
@@ -129,10 +129,10 @@ pub(super) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
             commands.push(Command::Clear);
             index += 1;
         } else if keyword.starts_with("load") {
-            commands.push(Command::Load(parse_load(line, body).map_err(with_line_number)?));
+            commands.push(Command::Load(parse_promqltest_load_command(line, body).map_err(with_line_number)?));
             index = body_end;
         } else if keyword.starts_with("eval") {
-            let (eval, lines_used) = parse_eval(line, body, index + 1).map_err(with_line_number)?;
+            let (eval, lines_used) = parse_promqltest_eval_command(line, body, index + 1).map_err(with_line_number)?;
             commands.push(Command::Eval(Box::new(eval)));
             index += 1 + lines_used;
         } else {
@@ -142,7 +142,7 @@ pub(super) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
     Ok(commands)
 }
 
-fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
+fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, String> {
     let (keyword, step) = line.split_once(char::is_whitespace).ok_or("invalid load command")?;
     let step = parse_duration(step.trim()).map_err(|e| e.to_string())?;
 
@@ -155,7 +155,7 @@ fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
             continue;
         }
 
-        let (labels, values) = parse_series_line(line)?;
+        let (labels, values) = parse_promqltest_series_line(line)?;
         let offsets = match pending_start_offsets.take() {
             None => Vec::new(),
             Some((start_labels, offsets)) if start_labels == labels && offsets.len() == values.len() => {
@@ -178,7 +178,7 @@ fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
 }
 
 /// Parses an `eval` command. Also returns how many lines of `body` belong to it.
-fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, usize), String> {
+fn parse_promqltest_eval_command(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, usize), String> {
     let instant = Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
         .map_err(|e| e.to_string())?;
     let range =
@@ -233,15 +233,15 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
     }
 
     for (index, line) in body.iter().enumerate() {
-        if parse_expectation(&mut eval, line)? {
+        if parse_promqltest_expect_line(&mut eval, line)? {
             continue;
         }
-        if let Some(value) = parse_scalar_line(line) {
+        if let Some(value) = parse_expected_scalar_line(line) {
             eval.scalar = Some(value);
             return Ok((eval, index + 1));
         }
 
-        let (labels, values) = parse_series_line(line)?;
+        let (labels, values) = parse_promqltest_series_line(line)?;
         if values.len() > 1 && !eval.is_range && !eval.only_instant {
             return Err(format!("more than one value in an instant evaluation: {line}"));
         }
@@ -251,14 +251,14 @@ fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, us
 }
 
 /// Parses a line that contains only a number, which is the expected scalar.
-fn parse_scalar_line(line: &str) -> Option<f64> {
+fn parse_expected_scalar_line(line: &str) -> Option<f64> {
     model::number::parse_int_with_base_prefix(line)
         .map(|n| n as f64)
         .or_else(|| model::number::parse_float(line).ok())
 }
 
 /// Applies an `expect…` line to `eval`. Returns false if the line is not an expectation.
-fn parse_expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
+fn parse_promqltest_expect_line(eval: &mut Eval, line: &str) -> Result<bool, String> {
     if let Some(message) = line.strip_prefix("expected_fail_message") {
         eval.expected_errors.get_or_insert_default().push(MessageMatcher::Exact(message.trim().to_owned()));
         return Ok(true);

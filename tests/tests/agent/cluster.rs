@@ -6,24 +6,24 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{run_cluster_command, spawn_cluster_node};
 use tests::node::Node;
-use tests::peer::{debian_prometheus, start_prometheus};
+use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
-use tests::remote_write::{Series, Version, encode_v1, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
 use tests::{has_test_prerequisites, three_nodes};
 
-use super::{TIMEOUT, forwarded_scrape_numbers, query_prometheus_value, write_scrape_and_forward_config};
+use super::{TIMEOUT, sequence_numbers_of_forwarded_scrapes, query_prometheus_value, write_scrape_and_forward_config};
 
-fn write_sample(node: &Node, time: i64) -> Result<()> {
-    let body = encode_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
+fn send_one_sample_by_remote_write(node: &Node, time: i64) -> Result<()> {
+    let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
     let response = send_write_request(&mut node.client(), Version::V1, None, &body)?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
 
 /// Returns the sum of all series of the metric `name` on the `/metrics` page of `node`.
-fn sum_metric(node: &Node, name: &str) -> Result<f64> {
+fn sum_exposed_metric_of_node(node: &Node, name: &str) -> Result<f64> {
     let (_, exposition) = node.http_get("/metrics")?;
     Ok(exposition
         .lines()
@@ -33,7 +33,7 @@ fn sum_metric(node: &Node, name: &str) -> Result<f64> {
 }
 
 /// Starts a node named `d` that joins the cluster through the peer address `join`.
-fn start_extra_node(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
+fn start_node_joining_cluster(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
     let node_flags =
         ["--cluster.name=eu".to_owned(), "--node.name=d".to_owned(), format!("--cluster.join={join}")];
     let args: Vec<String> =
@@ -45,7 +45,7 @@ fn start_extra_node(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
 
 #[test]
 fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() -> Result<()> {
-    let binary = debian_prometheus();
+    let binary = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -68,16 +68,16 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
 
     let start = SystemClock::new().now_ms() - 120_000;
     for i in 0..60 {
-        write_sample(&nodes[i % 3], start + 1_000 * i as i64)?;
+        send_one_sample_by_remote_write(&nodes[i % 3], start + 1_000 * i as i64)?;
     }
     nodes[0].poll_until_some(TIMEOUT, "a request has failed", |node| {
-        Ok((sum_metric(node, "prometheus_remote_storage_samples_retried_total")? > 0.0).then_some(()))
+        Ok((sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")? > 0.0).then_some(()))
     })?;
 
     nodes.pop().context("three nodes")?.kill()?;
     proxy.heal_links();
     nodes[1].wait_for_log("remote write waits for older samples of another node")?;
-    nodes.push(three_nodes::spawn_node(dir.path(), "c", Some(&join), &flags)?.0);
+    nodes.push(three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&join), &flags)?.0);
     nodes[0].poll_until_some(TIMEOUT, "Prometheus has all samples", |_| {
         Ok(query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
             .filter(|count| *count == 60.0)
@@ -98,9 +98,9 @@ fn drain_and_remove_wait_for_the_remote_write_queue() -> Result<()> {
     )?;
     let flags = [config.as_str(), "--web.enable-admin-api", "--cluster.shards=2"];
     let (nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
-    let leaving = start_extra_node(dir.path(), &join, &flags)?;
+    let leaving = start_node_joining_cluster(dir.path(), &join, &flags)?;
     let now = SystemClock::new().now_ms();
-    (0..5).try_for_each(|at| write_sample(&leaving, now + at))?;
+    (0..5).try_for_each(|at| send_one_sample_by_remote_write(&leaving, now + at))?;
 
     for step in ["drain", "remove"] {
         let (status, response) = nodes[0].client().fetch_status_and_body(
@@ -136,16 +136,16 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
         &["a"],
         &format!("http://{}/write", sink.address),
     )?;
-    let mut scraper = start_extra_node(dir.path(), &join, &[&config, "--role=scrape"])?;
+    let mut scraper = start_node_joining_cluster(dir.path(), &join, &[&config, "--role=scrape"])?;
     scraper.poll_until_some(TIMEOUT, "scrapes arrive", |_| {
-        Ok((forwarded_scrape_numbers(&sink, "a").len() > 3).then_some(()))
+        Ok((sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > 3).then_some(()))
     })?;
 
     store.send_signal("STOP")?;
-    let before = forwarded_scrape_numbers(&sink, "a").len();
+    let before = sequence_numbers_of_forwarded_scrapes(&sink, "a").len();
     let outage = scraper.poll_until_some(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
-        let has_failed = sum_metric(scraper, "isobar_scrape_write_failures_total")? > 0.0;
-        Ok((has_failed && forwarded_scrape_numbers(&sink, "a").len() > before + 20).then_some(()))
+        let has_failed = sum_exposed_metric_of_node(scraper, "isobar_scrape_write_failures_total")? > 0.0;
+        Ok((has_failed && sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > before + 20).then_some(()))
     });
     store.send_signal("CONT")?;
     outage?;
@@ -160,7 +160,7 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
 
     let warnings = scraper.read_log().iter().filter(|line| line.contains("scrapes are held")).count();
     ensure!(
-        (1..=2).contains(&warnings) && sum_metric(&scraper, "isobar_scrapes_dropped_total")? == 0.0,
+        (1..=2).contains(&warnings) && sum_exposed_metric_of_node(&scraper, "isobar_scrapes_dropped_total")? == 0.0,
         "{warnings}"
     );
     Ok(())

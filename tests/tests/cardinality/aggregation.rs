@@ -12,7 +12,7 @@ use crate::support::{
 
 /// Returns sample number `step` of a pod whose count grows by 3 per step, as a counter, a bucket
 /// and a native histogram.
-fn pod_samples(pod: u32, step: i64, start: i64) -> Vec<Series> {
+fn build_pod_counter_and_histogram_samples(pod: u32, step: i64, start: i64) -> Vec<Series> {
     let pod = pod.to_string();
     let time = start + step * 1000;
     let count = 3.0 * step as f64;
@@ -47,7 +47,7 @@ fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result
         let api = ApiClient::for_tenant(cluster.running_node((owner + 1) % 3)?, "a");
         let start = now_ms() - 600_000;
         for step in [2, 4, 1, 4, 5, 3, 2] {
-            let pods = (round * 10..round * 10 + 10).flat_map(|pod| pod_samples(pod, step, start));
+            let pods = (round * 10..round * 10 + 10).flat_map(|pod| build_pod_counter_and_histogram_samples(pod, step, start));
             assert_eq!(api.write_with_retry(&Vec::from_iter(pods))?, "");
             if step == 1 && round > 1 {
                 cluster.kill_node(owner)?;
@@ -87,8 +87,9 @@ fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
         let api = ApiClient::for_tenant(&node, "");
 
         api.expect_status(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
-        // Write samples with future timestamps, because the deletion finalizes the aggregated
-        // outputs up to the current time.
+        // Write samples with future timestamps, because deleting input series makes the
+        // aggregation's output final up to the current time, so that older samples no longer change
+        // it.
         assert_eq!(
             api.write_with_retry(&generate_series("m", round * 10..round * 10 + 10, 10, now_ms() + 3000))?,
             ""
@@ -104,7 +105,7 @@ fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
 }
 
 #[test]
-fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
+fn stream_aggregation_output_has_no_gap_while_late_samples_revise_it() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config =
         "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";

@@ -10,14 +10,14 @@ use crate::support::{
     start_node,
 };
 
-fn config_with_limits(text: &str) -> String {
+fn config_yaml_with_tenant_limits(text: &str) -> String {
     format!("isobar: {{tenancy: {{limits: {{{text}}}}}}}")
 }
 
 #[test]
 fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() -> Result<()> {
     const LIMIT: u32 = 40_000;
-    let mut cluster = start_cluster(&config_with_limits(&format!("max_series: {LIMIT}")))?;
+    let mut cluster = start_cluster(&config_yaml_with_tenant_limits(&format!("max_series: {LIMIT}")))?;
     assert_eq!(
         ApiClient::for_tenant(cluster.running_node(0)?, "calm").write_with_retry(&generate_series(
             "steady",
@@ -82,7 +82,7 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
 #[test]
 fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = start_node(dir.path(), &config_with_limits("max_series: 100"), &[])?;
+    let node = start_node(dir.path(), &config_yaml_with_tenant_limits("max_series: 100"), &[])?;
     let api = ApiClient::for_tenant(&node, "");
     let start = now_ms() - 10_000;
     assert!(
@@ -92,7 +92,7 @@ fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> 
     let usage = r#"isobar_tenant_limit_usage{tenant="anonymous",limit="max_series",scope=""} 100"#;
     assert!(node.http_get("/metrics")?.1.contains(usage));
 
-    reload_config(&node, dir.path(), &config_with_limits("max_series: 10"))?;
+    reload_config(&node, dir.path(), &config_yaml_with_tenant_limits("max_series: 10"))?;
     assert!(
         api.write_with_retry(&generate_series("m", 0..101, 1, start + 1))?
             .contains("(1 series_limit), 100 were")
@@ -117,7 +117,7 @@ fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> 
 }
 
 #[test]
-fn rejections_name_the_limit_and_the_daily_limit_survives_a_restart() -> Result<()> {
+fn rejected_writes_name_the_tenant_limit_and_the_daily_series_limit_survives_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = "isobar: {tenancy: {enabled: true, overrides: {
         metric: {max_series_per_metric: 10},

@@ -12,7 +12,7 @@ fn config_with_overrides(limits: &str) -> String {
 }
 
 /// Waits until the tenant's reported usage of `limit` in `scope` equals `used`.
-fn wait_for_limit_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Result<()> {
+fn wait_for_tenant_limit_usage(api: &ApiClient, limit: &str, scope: &str, used: u64) -> Result<()> {
     retry_until_ok(|| {
         let usage = api.get_json("/api/v1/status/limits")?["data"]["usage"].take();
         let mut rows = usage.as_array().into_iter().flatten();
@@ -29,7 +29,7 @@ fn wait_for_query_value(api: &ApiClient, query: &str, expected: f64) -> Result<(
     })
 }
 
-fn stale_markers(name: &str, instance: &str, ids: std::ops::Range<u32>, time: i64) -> Vec<Series> {
+fn series_with_staleness_markers(name: &str, instance: &str, ids: std::ops::Range<u32>, time: i64) -> Vec<Series> {
     let marker = |id: u32| {
         Series::from_labels(&[
             ("__name__", name),
@@ -56,8 +56,8 @@ fn rule_output_has_its_own_bounded_series_quota_on_every_shard_leader() -> Resul
 
     wait_for_query_value(&api, "count(ALERTS_FOR_STATE) >= bool 3", 1.0)?;
     wait_for_query_value(&api, "count(runaway)", 20.0)?;
-    wait_for_limit_usage(&api, "reserved_series", "rules/runaway", 20)?;
-    wait_for_limit_usage(&api, "max_series", "", 30)?;
+    wait_for_tenant_limit_usage(&api, "reserved_series", "rules/runaway", 20)?;
+    wait_for_tenant_limit_usage(&api, "max_series", "", 30)?;
     let other_tenant = ApiClient::for_tenant(cluster.running_node(1)?, "b")
         .get_json("/api/v1/status/limits")?["data"]
         .take();
@@ -79,17 +79,18 @@ fn a_new_leader_does_not_count_rule_output_against_the_limit() -> Result<()> {
         "/config/v1/rules/n",
         "{name: g, interval: 1s, rules: [{record: r, expr: m}]}",
     )?;
-    wait_for_limit_usage(&api, "reserved_series", "rules/r", 10)?;
+    wait_for_tenant_limit_usage(&api, "reserved_series", "rules/r", 10)?;
 
-    // The origin of each series (rule output or ingested) is saved after the active series are
-    // recounted. A recount also frees the quota of a stale series, so create one and wait until its
-    // quota is freed.
+    // Wait until the node has saved which series are rule output, which it does after it recounts
+    // the active series. To observe a recount, make a series stale and wait until it no longer
+    // counts against the series limit.
     assert_eq!(api.write_with_retry(&generate_series("brief", 0..1, 1, now_ms() - 1))?, "");
-    assert_eq!(api.write_with_retry(&stale_markers("brief", "0", 0..1, now_ms()))?, "");
-    wait_for_limit_usage(&api, "max_series", "", 10)?;
+    assert_eq!(api.write_with_retry(&series_with_staleness_markers("brief", "0", 0..1, now_ms()))?, "");
+    wait_for_tenant_limit_usage(&api, "max_series", "", 10)?;
 
-    // Deleting the rule group would mark its series stale. With a long interval they stay active
-    // instead, and no new write shows that they are rule output.
+    // Make the rule group stop writing by giving it a long interval; deleting it would mark its
+    // series stale. They stay active, but after the restart no new write reveals that they are rule
+    // output.
     let idle = "{name: g, interval: 1h, rules: [{record: r, expr: m}]}";
     api.expect_status(202, "POST", "/config/v1/rules/n", idle)?;
     node.stop()?;
@@ -102,7 +103,7 @@ fn a_new_leader_does_not_count_rule_output_against_the_limit() -> Result<()> {
         now_ms(),
     ))?;
     assert!(text.contains("(5 series_limit), 10 were"), "{text}");
-    wait_for_limit_usage(&ApiClient::for_tenant(&restarted, "a"), "reserved_series", "rules/r", 10)
+    wait_for_tenant_limit_usage(&ApiClient::for_tenant(&restarted, "a"), "reserved_series", "rules/r", 10)
 }
 
 #[test]
@@ -133,11 +134,11 @@ fn down_target_keeps_its_series_quota_but_a_removed_target_does_not() -> Result<
         .with_float(start + 1, 0.0);
     let ended = [
         vec![up],
-        stale_markers("m", "down", 0..10, start + 1),
-        stale_markers("m", "gone", 0..10, start + 1),
+        series_with_staleness_markers("m", "down", 0..10, start + 1),
+        series_with_staleness_markers("m", "gone", 0..10, start + 1),
     ];
     assert_eq!(api.write_with_retry(&ended.concat())?, "");
-    wait_for_limit_usage(&api, "max_series", "", 10)?;
+    wait_for_tenant_limit_usage(&api, "max_series", "", 10)?;
 
     assert_eq!(api.write_with_retry(&generate_series("other", 0..6, 1, start))?, "");
     assert!(api.write_with_retry(&target_series("gone", start + 2))?.contains("(6 series_limit), 4 were"));
@@ -159,7 +160,7 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
         api.write_with_retry(&generate_series("old", 0..10, 1, now_ms() - 400 * 86_400_000))?
             .contains("(10 too_old)")
     );
-    assert_eq!(api.write_with_retry(&stale_markers("ended", "0", 0..10, now_ms()))?, "");
+    assert_eq!(api.write_with_retry(&series_with_staleness_markers("ended", "0", 0..10, now_ms()))?, "");
     assert_eq!(api.get_json("/api/v1/status/tsdb")?["data"]["headStats"]["numSeries"], 0);
 
     let families_after_export = |api: &ApiClient| -> Result<usize> {

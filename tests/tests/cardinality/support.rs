@@ -10,7 +10,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
-use tests::remote_write::{Series, encode_v1};
+use tests::remote_write::{Series, encode_remote_write_v1};
 
 /// A generous timeout that is only meant to detect a hang.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -140,7 +140,7 @@ impl ApiClient {
         self.send_request(
             "POST",
             "/api/v1/write",
-            &snap::raw::Encoder::new().compress_vec(&encode_v1(series))?,
+            &snap::raw::Encoder::new().compress_vec(&encode_remote_write_v1(series))?,
         )
     }
 

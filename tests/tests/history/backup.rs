@@ -14,7 +14,7 @@ use tests::three_nodes;
 use crate::s3::S3Server;
 use crate::support::*;
 
-fn tsdb_command() -> Command {
+fn build_isobar_tsdb_command() -> Command {
     let mut command = Command::new(binary_path());
     command.arg("tsdb").env("AWS_EC2_METADATA_DISABLED", "true");
     command
@@ -23,12 +23,12 @@ fn tsdb_command() -> Command {
 /// Runs `isobar tsdb` and returns its standard output. If the command fails, the error contains its
 /// standard error.
 pub(crate) fn run_tsdb_command(args: &[&str]) -> Result<String> {
-    let output = tsdb_command().args(args).output()?;
+    let output = build_isobar_tsdb_command().args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
 
-pub(crate) fn ensure_fails_with(result: Result<impl Sized>, text: &str) -> Result<()> {
+pub(crate) fn ensure_error_message_contains(result: Result<impl Sized>, text: &str) -> Result<()> {
     let error = format!("{:#}", result.err().with_context(|| format!("no error, expected {text:?}"))?);
     ensure!(error.contains(text), "{error}");
     Ok(())
@@ -38,7 +38,7 @@ pub(crate) fn format_server_url_flag(node: &Node) -> String {
     format!("--server=http://{}", node.address)
 }
 
-pub(crate) fn run_restore(data: &Path, source: &[&str]) -> Result<String> {
+pub(crate) fn run_tsdb_restore_command(data: &Path, source: &[&str]) -> Result<String> {
     run_tsdb_command(&[&["restore", &format!("--storage.tsdb.path={}", data.display())], source].concat())
 }
 
@@ -60,7 +60,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
     let server = format_server_url_flag(&node);
     let objstore = format!("--objstore.config-file={}", config.display());
     std::fs::write(&config, s3.objstore_config("wrong"))?;
-    ensure_fails_with(run_tsdb_command(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
+    ensure_error_message_contains(run_tsdb_command(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
     std::fs::write(&config, s3.objstore_config("secret"))?;
 
     let mut outcomes = Vec::new();
@@ -86,7 +86,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         ensure!(before != after);
 
         s3.requests_left.store(requests, Ordering::SeqCst);
-        let mut child = tsdb_command().args(backup).stdout(Stdio::null()).spawn()?;
+        let mut child = build_isobar_tsdb_command().args(backup).stdout(Stdio::null()).spawn()?;
         let is_held = || s3.requests_left.load(Ordering::SeqCst) < 0;
         let stopped = node.poll_until_some(CLUSTER_TIMEOUT, "the backup stops", |_| {
             Ok((is_held() || child.try_wait()?.is_some()).then_some(()))
@@ -98,7 +98,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
 
         let restored = tempfile::tempdir()?;
         let is_new = newest_backup()? != first;
-        run_restore(restored.path(), &[&objstore, &location])?;
+        run_tsdb_restore_command(restored.path(), &[&objstore, &location])?;
         history.verify_query_results_unchanged(
             &Node::start(restored.path(), &[NO_CONFIG])?,
             if is_new { &after } else { &before },
@@ -166,21 +166,21 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
     for node in &mut nodes {
         let success = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
         node.poll_until_some(CLUSTER_TIMEOUT, "the success is reported", |node| {
-            Ok((metric_value(node, success)? > 0.0).then_some(()))
+            Ok((scrape_node_metric_value(node, success)? > 0.0).then_some(()))
         })?;
     }
     drop(nodes);
 
     configure("")?;
     let data = dir.path().join("restored");
-    run_restore(&data, &[&location])?;
+    run_tsdb_restore_command(&data, &[&location])?;
     let mut node = Node::start(&data, &[&config, ADMIN])?;
     history.verify_query_results_unchanged(&node, &before)?;
     ensure!(node.http_get("/config/v1/rules")?.1.contains("answer"));
     node.poll_until_some(CLUSTER_TIMEOUT, "the silence is back", |node| {
         Ok(node.http_get("/api/v2/silences")?.1.contains("planned work").then_some(()))
     })?;
-    ensure_fails_with(
+    ensure_error_message_contains(
         run_tsdb_command(&["backup", &format_server_url_flag(&node), &location]),
         "backups of another cluster",
     )
@@ -196,9 +196,9 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
     let location = format!("file://{}/backups", dir.path().display());
     run_tsdb_command(&["backup", &format_server_url_flag(&node), &location])?;
 
-    ensure_fails_with(run_restore(&data, &[&location]), "it is not empty")?;
-    ensure_fails_with(
-        run_restore(&restored, &["--backup=none", &location]),
+    ensure_error_message_contains(run_tsdb_restore_command(&data, &[&location]), "it is not empty")?;
+    ensure_error_message_contains(
+        run_tsdb_restore_command(&restored, &["--backup=none", &location]),
         "no complete backup called none",
     )?;
 
@@ -209,26 +209,26 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
         let bytes = std::fs::read(object.path())?;
         for corrupt in [&bytes[..9], &[&bytes[1..], &[0]].concat()] {
             std::fs::write(object.path(), corrupt)?;
-            ensure_fails_with(run_restore(&restored, &[&location]), &object.file_name().to_string_lossy())?;
+            ensure_error_message_contains(run_tsdb_restore_command(&restored, &[&location]), &object.file_name().to_string_lossy())?;
         }
         std::fs::write(object.path(), bytes)?;
     }
 
-    ensure_fails_with(Node::start(&restored, &[NO_CONFIG]), "a restore into it is incomplete")?;
+    ensure_error_message_contains(Node::start(&restored, &[NO_CONFIG]), "a restore into it is incomplete")?;
     ensure!(
-        run_restore(&restored, &[&location])?.contains("3 day files unchanged"),
+        run_tsdb_restore_command(&restored, &[&location])?.contains("3 day files unchanged"),
         "the day files of the first shard are not transferred again"
     );
     let restored_node = Node::start(&restored, &[NO_CONFIG])?;
     history.verify_query_results_unchanged(&restored_node, &history.run_range_queries(&node)?)?;
-    ensure_fails_with(
+    ensure_error_message_contains(
         run_tsdb_command(&["backup", &format_server_url_flag(&restored_node), &location]),
         "--web.enable-admin-api",
     )
 }
 
 /// Returns the first shard's backup objects of one `kind` (`days` or `records`), largest first.
-fn first_shard_backup_objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
+fn list_backup_files_of_one_shard_by_size(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(backups.join("groups/2").join(kind))? {
         let entry = entry?;
@@ -238,7 +238,7 @@ fn first_shard_backup_objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>
     Ok(found.into_iter().rev().map(|(_, path)| path).collect())
 }
 
-fn flip_bit(path: &Path) -> Result<()> {
+fn flip_bit_in_middle_of_file(path: &Path) -> Result<()> {
     let mut bytes = std::fs::read(path)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -269,11 +269,11 @@ fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify()
     let location = format!("file://{}", backups.display());
     run_tsdb_command(&["backup", &format_server_url_flag(&node), "--header=X-Test=1", &location])?;
     let first = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
-    flip_bit(&first_shard_backup_objects(&backups, "days")?[0])?;
+    flip_bit_in_middle_of_file(&list_backup_files_of_one_shard_by_size(&backups, "days")?[0])?;
 
     let partial = dir.path().join("partial");
-    ensure_fails_with(run_restore(&partial, &[&location]), "--skip-corrupt")?;
-    let output = run_restore(&partial, &["--skip-corrupt", &location])?;
+    ensure_error_message_contains(run_tsdb_restore_command(&partial, &[&location]), "--skip-corrupt")?;
+    let output = run_tsdb_restore_command(&partial, &["--skip-corrupt", &location])?;
     let lost = days_with_different_sample_counts(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
     ensure!(
         lost.len() == 1 && output.contains(&format!("shard 1: the day file of {}", lost[0])),
@@ -286,7 +286,7 @@ fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify()
         "{output}"
     );
     let repaired = dir.path().join("repaired");
-    run_restore(&repaired, &[&first, &location])?;
+    run_tsdb_restore_command(&repaired, &[&first, &location])?;
     history.verify_query_results_unchanged(
         &Node::start(&repaired, &[NO_CONFIG])?,
         &history.run_range_queries(&node)?,
@@ -305,10 +305,10 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
 
     let mut lost_days = 0;
     let mut failures = 0;
-    for object in first_shard_backup_objects(&backups, "records")? {
+    for object in list_backup_files_of_one_shard_by_size(&backups, "records")? {
         let restored = tempfile::tempdir()?;
-        flip_bit(&object)?;
-        match run_restore(restored.path(), &["--skip-corrupt", &location]) {
+        flip_bit_in_middle_of_file(&object)?;
+        match run_tsdb_restore_command(restored.path(), &["--skip-corrupt", &location]) {
             Ok(output) => {
                 let lost = days_with_different_sample_counts(
                     &history,
@@ -318,11 +318,11 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
                 lost_days += lost.len();
             }
             failed => {
-                ensure_fails_with(failed, "state that cannot be skipped")?;
+                ensure_error_message_contains(failed, "state that cannot be skipped")?;
                 failures += 1;
             }
         }
-        flip_bit(&object)?;
+        flip_bit_in_middle_of_file(&object)?;
     }
     ensure!(lost_days == 3 && failures == 1, "{lost_days} days, {failures} failures");
     Ok(())
@@ -343,11 +343,11 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
         post_json(&node, "/-/reload", "")?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the metrics describe the destination", |node| {
             let is_reported = if is_valid {
-                metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
+                scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
                     && !run_tsdb_command(&["restore", "--list", &location])?.is_empty()
             } else {
-                metric_value(node, LAST_SUCCESS_METRIC)? == 0.0
-                    && metric_value(node, "isobar_backup_failures_total")? > 0.0
+                scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? == 0.0
+                    && scrape_node_metric_value(node, "isobar_backup_failures_total")? > 0.0
             };
             Ok(is_reported.then_some(()))
         })?;
@@ -356,14 +356,14 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
 }
 
 #[test]
-fn a_snapshot_fails_if_a_day_file_is_missing() -> Result<()> {
+fn tsdb_snapshot_api_fails_if_a_day_file_is_missing() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = History::new(3).start_node_with_day_files(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?;
 
     let name = day_file_names(dir.path()).remove(0);
     std::fs::remove_file(dir.path().join("db/days").join(&name))?;
-    ensure_fails_with(post_json(&node, "/api/v1/admin/tsdb/snapshot", ""), &name)
+    ensure_error_message_contains(post_json(&node, "/api/v1/admin/tsdb/snapshot", ""), &name)
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn write_retention_rule(dir: &Path, metric: &str, time: &str) -> Result<String> 
     Ok(format!("--config.file={}", file.display()))
 }
 
-fn count_samples(node: &Node, metric: &str) -> Result<f64> {
+fn count_stored_samples_of_metric(node: &Node, metric: &str) -> Result<f64> {
     Ok(node.query_value(&format!("sum(count_over_time({metric}[30d]))"), None)?.unwrap_or(0.0))
 }
 
@@ -38,23 +38,23 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
         &data,
         &[&write_retention_rule(dir.path(), "latency", "2y")?, ADMIN, TWO_SHARDS],
     )?;
-    let long_retention_samples = count_samples(&node, "latency")?;
-    let short_retention_samples = count_samples(&node, "temperature")?;
+    let long_retention_samples = count_stored_samples_of_metric(&node, "latency")?;
+    let short_retention_samples = count_stored_samples_of_metric(&node, "temperature")?;
 
     let limit = day_file_bytes(&data)? * 3 / 4;
     cluster::run_cluster_command(&node, &["settings", &format!("retention-size={limit}B")])?;
     wait_for_ui_banner(&mut node, "A deletion is pending")?;
-    ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
-    ensure!(count_samples(&node, "temperature")? == short_retention_samples);
+    ensure!(scrape_node_metric_value(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
+    ensure!(count_stored_samples_of_metric(&node, "temperature")? == short_retention_samples);
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_ui_banner(&mut node, "of series with a retention of up to 15d")?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the data is within the limit", |node| {
-        Ok((metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
     })?;
-    ensure!(metric_value(&node, "isobar_retention_size_deletions_total")? >= 1.0);
-    ensure!(count_samples(&node, "latency")? == long_retention_samples);
-    let remaining = count_samples(&node, "temperature")?;
+    ensure!(scrape_node_metric_value(&node, "isobar_retention_size_deletions_total")? >= 1.0);
+    ensure!(count_stored_samples_of_metric(&node, "latency")? == long_retention_samples);
+    let remaining = count_stored_samples_of_metric(&node, "temperature")?;
     ensure!(
         short_retention_samples / 3.0 < remaining && remaining < short_retention_samples,
         "{remaining} of {short_retention_samples}"
@@ -64,7 +64,7 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
 
 #[test]
 fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     // If `latency` has the short retention too, whole day files expire. If it has the long one, the
@@ -79,7 +79,7 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
 
         disk.fill_disk_completely()?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the disk is full", |node| {
-            Ok((metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
+            Ok((scrape_node_metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
         })?;
         write_retention_rule(dir.path(), "latency", time)?;
         node.send_signal("HUP")?;
@@ -94,16 +94,16 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         disk.remove_filler_file()?;
         let node = Node::start(&data, &[&config, TWO_SHARDS])?;
         ensure!(
-            count_samples(&node, "temperature")? > 6.0 * 1440.0 && count_samples(&node, "latency")? > 0.0
+            count_stored_samples_of_metric(&node, "temperature")? > 6.0 * 1440.0 && count_stored_samples_of_metric(&node, "latency")? > 0.0
         );
-        ensure!(metric_value(&node, "isobar_storage_corruptions_total")? == 0.0);
+        ensure!(scrape_node_metric_value(&node, "isobar_storage_corruptions_total")? == 0.0);
     }
     Ok(())
 }
 
 #[test]
 fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay() -> Result<()> {
-    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("root", power::missing_loop_mount_prerequisite()) {
         return Ok(());
     }
     let large = Disk::new(1024)?;
@@ -111,22 +111,22 @@ fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay(
     let flags = [NO_CONFIG, ADMIN, TWO_SHARDS];
     let data = large.mount_point().join("data");
     let mut node = History::new(8).start_node_with_day_files(&data, &flags)?;
-    let samples = count_samples(&node, "temperature")?;
+    let samples = count_stored_samples_of_metric(&node, "temperature")?;
 
     // Choose a percentage that allows twice the data on the large disk, but only half of it on the
     // small one.
     let percent = 200.0 * day_file_bytes(&data)? as f64 / f64::from(1 << 30);
     cluster::run_cluster_command(&node, &["settings", &format!("retention-size={percent:.5}%")])?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the limit applies", |node| {
-        Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
     })?;
     node.stop()?;
     ensure!(Command::new("cp").arg("--archive").arg(&data).arg(small.mount_point()).status()?.success());
 
     let mut node = Node::start(&small.mount_point().join("data"), &flags)?;
     wait_for_ui_banner(&mut node, "this node's disk has")?;
-    ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
-    ensure!(count_samples(&node, "temperature")? == samples);
+    ensure!(scrape_node_metric_value(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
+    ensure!(count_stored_samples_of_metric(&node, "temperature")? == samples);
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_ui_banner(&mut node, "has deleted")
@@ -159,10 +159,10 @@ fn replica_that_missed_a_reverted_retention_change_has_the_same_samples() -> Res
         tests::remote_write::Series::from_labels(&labels).with_float(history.start + 30_000, 1.0)
     }));
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "old samples are accepted again", |node| {
-        write_series(node, &old_samples).map(Some)
+        remote_write_series_to_node(node, &old_samples).map(Some)
     })?;
 
-    nodes.push(three_nodes::spawn_node(dir.path(), "c", Some(&address), &flags)?.0);
+    nodes.push(three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0);
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
         let found = node.poll_until_some(CLUSTER_TIMEOUT, "the query succeeds", count_first_day_samples)?;

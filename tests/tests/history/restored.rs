@@ -10,7 +10,7 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 use tests::three_nodes;
 
-use crate::backup::{ensure_fails_with, format_server_url_flag, run_restore, run_tsdb_command};
+use crate::backup::{ensure_error_message_contains, format_server_url_flag, run_tsdb_restore_command, run_tsdb_command};
 use crate::support::*;
 
 #[test]
@@ -28,19 +28,20 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
 
     let backup = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
     let restore_into = |name: &str, part: &[&str]| {
-        run_restore(&dir.path().join(name), &[part, &[&backup, &location]].concat())
+        run_tsdb_restore_command(&dir.path().join(name), &[part, &[&backup, &location]].concat())
     };
-    ensure_fails_with(restore_into("a", &["--part=4/3"]), "expected K/N")?;
+    ensure_error_message_contains(restore_into("a", &["--part=4/3"]), "expected K/N")?;
     restore_into("a", &["--part=1/3"])?;
     restore_into("b", &["--part=2/3"])?;
     restore_into("c", &["--pod=isobar-2", "--pods=3"])?;
     ensure!(restore_into("c", &["--pod=isobar-2", "--pods=3"])?.contains("nothing to restore"));
     ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
 
-    // Two restored nodes are a quorum, but they must wait for the third: it may be the only node
-    // with a record that their shards were already restored earlier.
-    let (first, address) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
-    let (mut second, _) = three_nodes::spawn_node(dir.path(), "b", Some(&address), &flags)?;
+    // Two of the three restored nodes are a quorum, but they must wait for the third before they
+    // bootstrap: it may be the only node that knows that their shards were already restored
+    // earlier.
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let (mut second, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
     second.poll_until_some(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
         Ok(node
@@ -50,7 +51,7 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
             .then_some(()))
     })?;
 
-    let mut nodes = vec![first, second, three_nodes::spawn_node(dir.path(), "c", Some(&address), &flags)?.0];
+    let mut nodes = vec![first, second, three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
     nodes[1].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
@@ -71,7 +72,7 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
     let restore_and_back_up = |cluster_name: &str| -> Result<String> {
         let root = dir.path().join(cluster_name);
         for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
-            run_restore(&root.join(name), &[part, &backup, &location])?;
+            run_tsdb_restore_command(&root.join(name), &[part, &backup, &location])?;
         }
         let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
         nodes[0].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
@@ -83,7 +84,7 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
         ])
     };
     restore_and_back_up("production")?;
-    ensure_fails_with(restore_and_back_up("staging"), "another cluster")
+    ensure_error_message_contains(restore_and_back_up("staging"), "another cluster")
 }
 
 #[test]
@@ -96,13 +97,13 @@ fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     cluster::run_cluster_command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
 
-    run_restore(&dir.path().join("copy"), &[&location])?;
+    run_tsdb_restore_command(&dir.path().join("copy"), &[&location])?;
     let mut restored =
         Node::start(&dir.path().join("copy"), &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"])?;
     wait_for_ui_banner(&mut restored, "is suspended after a restore")?;
     cluster::run_cluster_command(&restored, &["settings", "retention-size=1GB"])?;
     restored.poll_until_some(CLUSTER_TIMEOUT, "the limit applies again", |node| {
-        Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
     })?;
     history.verify_query_results_unchanged(&restored, &history.run_range_queries(&original)?)
 }
@@ -139,14 +140,14 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     };
 
     let write_errors = |node: &Node, errors| {
-        write_series(
+        remote_write_series_to_node(
             node,
             &[Series::from_labels(&[("__name__", "errors")]).with_float(SystemClock::new().now_ms(), errors)],
         )
     };
     let outage_notification = |path: &str, status: &str| {
         receivers
-            .find_body(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
+            .find_notification_body(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
     };
     let is_quiet = |path: &str| {
         receivers.notifications_at(path).is_empty()
@@ -162,8 +163,8 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
     drop(original);
 
-    run_restore(&dir.path().join("copy"), &[&location])?;
-    run_restore(&dir.path().join("drill"), &["--drill", &location])?;
+    run_tsdb_restore_command(&dir.path().join("copy"), &[&location])?;
+    run_tsdb_restore_command(&dir.path().join("drill"), &["--drill", &location])?;
     let mut restored = start_node("copy")?;
     let mut drill = start_node("drill")?;
     wait_for_ui_banner(&mut restored, "notifications are held")?;
@@ -172,8 +173,8 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
-    ensure!(metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
-    ensure!(metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
+    ensure!(scrape_node_metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
+    ensure!(scrape_node_metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
     restored.poll_until_some(
         CLUSTER_TIMEOUT,
@@ -186,11 +187,11 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         },
     )?;
     restored.wait_for_log("notifications are no longer held")?;
-    ensure!(receivers.find_body("/copy", |body| body["status"] == "firing").is_none());
+    ensure!(receivers.find_notification_body("/copy", |body| body["status"] == "firing").is_none());
 
     ensure!(is_quiet("/drill") && sink.accepted_samples("errors", &[("from", "drill")]).is_empty());
     ensure!(dir.path().join("copy-backups").try_exists()? && !dir.path().join("drill-backups").try_exists()?);
-    ensure_fails_with(
+    ensure_error_message_contains(
         cluster::run_cluster_command(&drill, &["settings", "restore-mode=off"]),
         "a drill stays a drill",
     )

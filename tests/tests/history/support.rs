@@ -9,7 +9,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
@@ -85,8 +85,8 @@ impl History {
                 }
             }
 
-            write_series(node, &[counter, gauge, latency])?;
-            write_series(node, &[new_series("temperature").with_float(self.start + DAY_MS / 2 + 777, 40.0)])?;
+            remote_write_series_to_node(node, &[counter, gauge, latency])?;
+            remote_write_series_to_node(node, &[new_series("temperature").with_float(self.start + DAY_MS / 2 + 777, 40.0)])?;
         }
         Ok(())
     }
@@ -140,8 +140,8 @@ impl History {
     }
 }
 
-pub(crate) fn write_series(node: &Node, series: &[Series]) -> Result<()> {
-    let response = send_write_request(&mut node.client(), Version::V2, None, &encode_v2(series))?;
+pub(crate) fn remote_write_series_to_node(node: &Node, series: &[Series]) -> Result<()> {
+    let response = send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(series))?;
     ensure!(response.status == 204, "{} {}", response.status, response.text);
     Ok(())
 }
@@ -158,7 +158,7 @@ pub(crate) fn post_json(node: &Node, path: &str, body: &str) -> Result<String> {
     Ok(response)
 }
 
-pub(crate) fn metric_value(node: &Node, series: &str) -> Result<f64> {
+pub(crate) fn scrape_node_metric_value(node: &Node, series: &str) -> Result<f64> {
     let (_, text) = node.http_get("/metrics")?;
     Ok(text
         .lines()
@@ -176,7 +176,7 @@ pub(crate) fn day_file_names(data: &Path) -> Vec<String> {
     names
 }
 
-pub(crate) fn has_data_format_3(data: &Path) -> Result<bool> {
+pub(crate) fn data_dir_has_format_version_3(data: &Path) -> Result<bool> {
     Ok(std::fs::read_to_string(data.join("NODE"))?.starts_with("isobar-data 3"))
 }
 
@@ -187,7 +187,7 @@ pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize
         let sizes =
             names.iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
         ensure!(names.len() == files, "{names:?}");
-        Ok((sizes.sum::<Result<f64>>()? == metric_value(node, "isobar_storage_day_file_bytes")?)
+        Ok((sizes.sum::<Result<f64>>()? == scrape_node_metric_value(node, "isobar_storage_day_file_bytes")?)
             .then_some(()))
     })
 }

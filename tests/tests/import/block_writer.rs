@@ -22,17 +22,18 @@ fn put_varint(out: &mut Vec<u8>, number: i64) {
     put_uvarint(out, ((number << 1) ^ (number >> 63)) as u64);
 }
 
-fn put_with_checksum(out: &mut Vec<u8>, bytes: &[u8]) {
+fn append_bytes_and_crc32c(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend(bytes);
     out.extend(crc32c::crc32c(bytes).to_be_bytes());
 }
 
-/// Appends the chunks to `segment`, and their positions to the `entry` of their series.
+/// Encodes the chunks of a series: appends them to the chunk file `segment`, and their time ranges
+/// and offsets to the series' index `entry`.
 fn encode_series_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64)>]) {
     let mut chunks = Vec::new();
     for samples in parts {
         let (timestamps, values) = samples.iter().copied().unzip();
-        chunks.extend(formats::remote_read::encode_chunks(&SeriesData {
+        chunks.extend(formats::remote_read::encode_samples_as_chunks(&SeriesData {
             timestamps,
             values,
             ..SeriesData::default()
@@ -54,12 +55,12 @@ fn encode_series_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec
         previous = Some((chunk.max_time, segment.len()));
 
         put_uvarint(segment, chunk.bytes.len() as u64);
-        put_with_checksum(segment, &[&[chunk.kind as u8][..], &chunk.bytes].concat());
+        append_bytes_and_crc32c(segment, &[&[chunk.kind as u8][..], &chunk.bytes].concat());
     }
 }
 
 /// Adds a block with the `external` labels of Thanos to `bucket`, and returns its directory.
-pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
+pub(crate) fn write_thanos_tsdb_block(bucket: &Path, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
     let mut segment = vec![0x85, 0xbd, 0x40, 0xdd, 1, 0, 0, 0];
     let mut symbols = Vec::new();
     let mut symbol_count = 0_u32;
@@ -79,14 +80,14 @@ pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries
 
     let mut index = vec![0xba, 0xaa, 0xd7, 0, 2];
     index.extend((symbols.len() as u32 + 4).to_be_bytes());
-    put_with_checksum(&mut index, &[&symbol_count.to_be_bytes()[..], &symbols].concat());
+    append_bytes_and_crc32c(&mut index, &[&symbol_count.to_be_bytes()[..], &symbols].concat());
     let sections = [5, index.len() as u64, 0, 0, 0, 0];
     for entry in entries {
         index.resize(index.len().next_multiple_of(16), 0);
         put_uvarint(&mut index, entry.len() as u64);
-        put_with_checksum(&mut index, &entry);
+        append_bytes_and_crc32c(&mut index, &entry);
     }
-    put_with_checksum(&mut index, &sections.map(u64::to_be_bytes).concat());
+    append_bytes_and_crc32c(&mut index, &sections.map(u64::to_be_bytes).concat());
 
     std::fs::create_dir_all(bucket)?;
     let id = format!("{:026}", std::fs::read_dir(bucket)?.count());

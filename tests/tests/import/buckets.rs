@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tests::node::Node;
 
-use crate::block_writer::{BlockSeries, write_block};
+use crate::block_writer::{BlockSeries, write_thanos_tsdb_block};
 use crate::support::{
     HOUR, MINUTE, SampleBits, read_all_samples, recent_midnight_ms, run_import, start_node,
 };
@@ -36,11 +36,11 @@ impl Migration {
         external_labels: &Value,
         series: &[BlockSeries<'_>],
     ) -> Result<PathBuf> {
-        write_block(&self.dir.path().join("bucket"), external_labels, series)
+        write_thanos_tsdb_block(&self.dir.path().join("bucket"), external_labels, series)
     }
 
     /// Writes one block for each period of `length` milliseconds that has samples.
-    fn split_into_blocks(
+    fn write_series_as_thanos_blocks(
         &self,
         external_labels: &Value,
         series: &[(&str, Vec<(i64, f64)>)],
@@ -181,7 +181,7 @@ fn series_with_equal_labels_collide_only_if_their_time_ranges_overlap() -> Resul
 }
 
 #[test]
-fn merging_replicas_duplicates_no_sparse_samples_and_fills_failed_scrapes() -> Result<()> {
+fn importing_ha_replicas_duplicates_no_sparse_samples_and_fills_failed_scrapes() -> Result<()> {
     let migration = Migration::new("")?;
     for replica in [0, 1] {
         let samples_every = |interval: i64| {
@@ -214,7 +214,7 @@ fn merging_replicas_duplicates_no_sparse_samples_and_fills_failed_scrapes() -> R
 }
 
 #[test]
-fn overlapping_chunks_are_merged_and_conflicts_are_reported() -> Result<()> {
+fn import_merges_overlapping_chunks_and_reports_conflicting_samples() -> Result<()> {
     let migration = Migration::new("")?;
     let chunks = [10, 10, 0, 15].map(|minute| migration.evenly_spaced_samples(minute * MINUTE, MINUTE, 10));
     let conflicting = [1.0, 2.0].map(|value| vec![(migration.start_ms, value)]);
@@ -258,7 +258,7 @@ fn import_with_samples_past_retention_is_never_reported_as_verified() -> Result<
 }
 
 #[test]
-fn merging_replicas_duplicates_no_sparse_samples_for_any_block_length() -> Result<()> {
+fn importing_ha_replicas_duplicates_no_sparse_samples_for_any_block_length() -> Result<()> {
     const DAYS: i64 = 8;
     for block_length in [2 * HOUR, 24 * HOUR, DAYS * 24 * HOUR] {
         let mut migration = Migration::new("")?;
@@ -289,7 +289,7 @@ fn merging_replicas_duplicates_no_sparse_samples_for_any_block_length() -> Resul
                 ("flaky", flaky),
                 ("sporadic", sporadic_hours.map(|hour| (migration.start_ms + hour * HOUR, 1.0)).into()),
             ];
-            migration.split_into_blocks(&json!({"replica": replica.to_string()}), &series, block_length)?;
+            migration.write_series_as_thanos_blocks(&json!({"replica": replica.to_string()}), &series, block_length)?;
         }
 
         let expected = [
@@ -312,7 +312,7 @@ fn merging_replicas_duplicates_no_sparse_samples_for_any_block_length() -> Resul
 fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Result<()> {
     let migration = Migration::new("")?;
     let series = ["intact", "broken"].map(|name| (name, migration.evenly_spaced_samples(0, MINUTE, 360)));
-    migration.split_into_blocks(&json!({}), &series, 2 * HOUR)?;
+    migration.write_series_as_thanos_blocks(&json!({}), &series, 2 * HOUR)?;
 
     let segment = migration.dir.path().join(format!("bucket/{:026}/chunks/000001", 2));
     let mut bytes = std::fs::read(&segment)?;
@@ -324,7 +324,7 @@ fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Re
 }
 
 #[test]
-fn filling_a_gap_from_the_other_replica_creates_no_counter_reset() -> Result<()> {
+fn import_fills_a_gap_from_the_other_ha_replica_without_creating_a_counter_reset() -> Result<()> {
     let migration = Migration::new("")?;
     let counter = |offset: i64, lag: i64| -> Vec<(i64, f64)> {
         let timestamps =
@@ -347,8 +347,8 @@ fn filling_a_gap_from_the_other_replica_creates_no_counter_reset() -> Result<()>
     let mut series_b: Vec<_> = lags.iter().map(|(name, lag)| (*name, counter(21_000, *lag))).collect();
     series_a.push(("handed_over_total", ending));
     series_b.push(("handed_over_total", counter(21_000, 9 * HOUR)));
-    migration.split_into_blocks(&json!({"replica": "a"}), &series_a, 2 * HOUR)?;
-    migration.split_into_blocks(&json!({"replica": "b"}), &series_b, 2 * HOUR)?;
+    migration.write_series_as_thanos_blocks(&json!({"replica": "a"}), &series_a, 2 * HOUR)?;
+    migration.write_series_as_thanos_blocks(&json!({"replica": "b"}), &series_b, 2 * HOUR)?;
 
     let run_importer = |selector: &str, code: i32, text: &str| {
         let args = ["--header=X-Scope-OrgID=a", selector, "bucket"];
@@ -399,7 +399,7 @@ fn series_with_a_non_ha_replica_label_are_not_merged() -> Result<()> {
     )
 }
 
-fn edit_block_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
+fn edit_tsdb_block_meta_json(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
     let path = block.join("meta.json");
     let mut meta: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     edit(&mut meta);
@@ -407,7 +407,7 @@ fn edit_block_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
 }
 
 #[test]
-fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
+fn import_that_skips_blocks_is_never_reported_as_verified() -> Result<()> {
     let migration = Migration::new("")?;
     let series = [("up", vec![migration.evenly_spaced_samples(0, MINUTE, 10)])];
     let check =
@@ -415,20 +415,20 @@ fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
     let imported = migration.write_thanos_block_to_bucket(&json!({"replica": "a"}), &series)?;
 
     let nested = migration.dir.path().join("bucket/us");
-    write_block(&nested.join("prefix"), &json!({}), &series)?;
+    write_thanos_tsdb_block(&nested.join("prefix"), &json!({}), &series)?;
     check(4, "import each on its own: us")?;
     std::fs::remove_dir_all(nested)?;
 
     let other = migration.write_thanos_block_to_bucket(&json!({"replica": "b"}), &series)?;
-    edit_block_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
+    edit_tsdb_block_meta_json(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
     check(4, "raw blocks do NOT cover")?;
 
-    edit_block_meta(&other, |meta| meta["thanos"] = json!({"labels": {"replica": "a"}}))?;
+    edit_tsdb_block_meta_json(&other, |meta| meta["thanos"] = json!({"labels": {"replica": "a"}}))?;
     std::fs::write(other.join("deletion-mark.json"), r#"{"details": "source of compacted block"}"#)?;
     check(4, "NO other block replaces it")?;
 
     let source = other.file_name().context("a block's id")?.to_string_lossy();
-    edit_block_meta(&imported, |meta| meta["compaction"] = json!({"sources": [source]}))?;
+    edit_tsdb_block_meta_json(&imported, |meta| meta["compaction"] = json!({"sources": [source]}))?;
     check(0, "marked for deletion")
 }
 
@@ -438,7 +438,7 @@ fn tenants_stay_separate_on_a_server_without_tenancy() -> Result<()> {
     let node = start_node(&dir.path().join("node"), "", &[])?;
     let series = [("up", vec![vec![(recent_midnight_ms(), 1.0)]])];
     for tenant in ["shop", "payroll"] {
-        write_block(&dir.path().join("bucket"), &json!({"tenant_id": tenant}), &series)?;
+        write_thanos_tsdb_block(&dir.path().join("bucket"), &json!({"tenant_id": tenant}), &series)?;
     }
 
     for flag in ["--source.tenant=shop", "--source.tenant=payroll"] {
@@ -451,8 +451,8 @@ fn tenants_stay_separate_on_a_server_without_tenancy() -> Result<()> {
 #[test]
 fn all_samples_are_kept_when_thanos_receivers_hold_parts_of_a_series() -> Result<()> {
     let migration = Migration::new("")?;
-    // The first sample after the series `moved` moves to another Thanos receiver is slightly early,
-    // and the series `spread` has irregular intervals.
+    // Two series are split between Thanos receivers: `moved` switches receivers once, with its next
+    // sample slightly early, and `spread` is on both at irregular intervals.
     let moved = [
         migration.evenly_spaced_samples(0, MINUTE, 30),
         migration.evenly_spaced_samples(30 * MINUTE - 5, MINUTE, 30),

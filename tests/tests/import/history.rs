@@ -83,7 +83,7 @@ fn histogram_at_step(kind: &str, step: i64) -> Histogram {
 
 /// Generates the samples of the scrapes numbered `steps`. Series of the job `starts` have start
 /// timestamps and keep one bucket layout.
-fn generate_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
+fn generate_import_test_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
     let mut all_series = Vec::new();
     for target in 0..TARGETS {
         let instance = format!("host-{target}.example:80 (\"é\")");
@@ -159,10 +159,10 @@ fn generate_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
 }
 
 /// Sends the samples half an hour at a time, because Prometheus rejects samples older than an hour.
-pub(crate) fn send_history(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
+pub(crate) fn remote_write_historical_samples(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
     steps
         .step_by(120)
-        .try_for_each(|step| remote_write(address, None, &generate_series(start, job, step..step + 120)))
+        .try_for_each(|step| remote_write(address, None, &generate_import_test_series(start, job, step..step + 120)))
 }
 
 /// Reads all samples stored in Prometheus. Restores -0 in the series `special`: the response turns
@@ -195,7 +195,7 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
     ];
     for (number, (flags, job, steps)) in parts.into_iter().enumerate() {
         let prometheus = Prometheus::start(binary, &dir.join(number.to_string()), "", flags)?;
-        send_history(&prometheus.address, start, job, steps)?;
+        remote_write_historical_samples(&prometheus.address, start, job, steps)?;
         for block in list_subdirectories(&prometheus.take_tsdb_snapshot()?)? {
             std::fs::rename(&block, data.join(block.file_name().context("a name")?))?;
         }
@@ -228,7 +228,7 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
         tombstones += usize::from(block.join("tombstones").metadata()?.len() > 9);
         let Ok(segment) = std::fs::read(block.join("chunks/000001")) else { continue };
         let mut rest = &segment[8..];
-        while let Ok((length, header)) = model::varint::read(rest) {
+        while let Ok((length, header)) = model::varint::read_varint(rest) {
             encodings.insert(rest[header]);
             rest = &rest[header + 1 + length as usize + 4..];
         }

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::cluster::{self, CLUSTER_TIMEOUT};
 
-use crate::block_writer::write_block;
+use crate::block_writer::write_thanos_tsdb_block;
 use crate::support::{HOUR, count_samples, read_all_samples, recent_midnight_ms, run_import, start_node};
 
 const SAMPLES: i64 = 50_000;
@@ -17,7 +17,7 @@ fn import_stops_near_the_size_limit_and_resumes_after_it_is_raised() -> Result<(
 
     let start = recent_midnight_ms();
     let samples = (0..SAMPLES).map(|step| (start + step * 100, (step as f64).sin())).collect();
-    write_block(&dir.path().join("bucket"), &json!({}), &[("noise", vec![samples])])?;
+    write_thanos_tsdb_block(&dir.path().join("bucket"), &json!({}), &[("noise", vec![samples])])?;
 
     run_import(dir.path(), &node.address, &["bucket"], 1, &["90% of retention-size"])?;
     let metrics = node.http_get("/metrics")?.1;
@@ -48,7 +48,7 @@ fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result
     };
     let names: Vec<String> = (0..SERIES).map(name).collect();
     let series: Vec<_> = names.iter().map(|name| (name.as_str(), vec![samples.clone()])).collect();
-    write_block(&dir.path().join("bucket"), &json!({}), &series)?;
+    write_thanos_tsdb_block(&dir.path().join("bucket"), &json!({}), &series)?;
     run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
 
     // Restart the node, so that it seals the imported days at once instead of waiting for more

@@ -13,7 +13,7 @@ use tests::node::{Node, binary_path};
 use tests::peer::{ChildGuard, script_path};
 
 use super::browser::{self, Browser};
-use super::{element_with_text, first_element, open_and_check_page, write_config};
+use super::{js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
 
 const RULES: &str = r#"
 groups:
@@ -73,7 +73,7 @@ receivers:
     );
     std::fs::write(dir.join("am.yml"), text)?;
 
-    let flag = write_config(
+    let flag = write_config_file_and_build_flag(
         dir,
         "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml, alerting: {fallback: {spared: [team], after: 1s}}}\n",
     )?;
@@ -115,9 +115,9 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
     }
     browser.wait_for_js("document.title.startsWith('(2) Alerts')")?;
 
-    browser.click_element(&element_with_text("button", "Silence all 2"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Silence all 2"), 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
-    browser.click_element(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Silence 2 alerts"), 0)?;
     browser.wait_for_text("Silenced until")?;
     browser.wait_for_text("0 firing")?;
     browser.wait_for_text("2 muted")?;
@@ -125,14 +125,14 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
     let matcher = json!([{"name": "alertname", "value": "Down", "isRegex": false, "isEqual": true}]);
     ensure!(created.len() == 1 && created[0]["matchers"] == matcher, "{created:?}");
 
-    browser.click_element(&element_with_text("button", "Undo"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Undo"), 0)?;
     browser.wait_for_text("2 firing")?;
     ensure!(silences_in_state(node, "active")?.is_empty());
 
     // Silence a single alert, widen the silence with a click, and cancel it with Escape.
-    browser.click_element(&element_with_text("td button", "Silence"), 0)?;
+    browser.click_element(&js_for_element_with_text("td button", "Silence"), 0)?;
     browser.wait_for_text("Mutes 1 alert that fires now:")?;
-    browser.click_element(&element_with_text(".chip", "n="), 0)?;
+    browser.click_element(&js_for_element_with_text(".chip", "n="), 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
     browser.press_key("Escape", 0)?;
     browser.wait_for_js("!document.querySelector('dialog')")?;
@@ -151,7 +151,7 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
 fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open_url(&format!("http://{}/silences", node.address))?;
     browser.wait_for_text("Nothing is silenced.")?;
-    browser.click_element(&element_with_text("button", "New silence"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "New silence"), 0)?;
     browser.type_text("n=~a|b, severity")?;
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("A matcher looks like this")?;
@@ -159,22 +159,22 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
 
-    browser.click_element(&first_element("input[aria-label=Comment]"), 0)?;
+    browser.click_element(&js_for_first_matching_element("input[aria-label=Comment]"), 0)?;
     browser.type_text("moving")?;
-    browser.click_element(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Silence 2 alerts"), 0)?;
     for text in ["n=~\"a|b\"", "severity!=\"info\"", "moving", "2 alerts", "1h 59m left"] {
         browser.wait_for_text(text)?;
     }
 
     let id = silences_in_state(node, "active")?.first().context("a silence")?["id"].clone();
-    browser.click_element(&element_with_text("button", "Edit"), 0)?;
-    browser.click_element(&element_with_text("dialog button", "8h"), 0)?;
-    browser.click_element(&element_with_text("dialog button", "Update silence"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Edit"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "8h"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Update silence"), 0)?;
     browser.wait_for_text("7h 59m left")?;
     let changed = silences_in_state(node, "active")?;
     ensure!(changed.len() == 1 && changed[0]["id"] == id, "{changed:?}");
 
-    browser.click_element(&element_with_text("button", "Expire"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Expire"), 0)?;
     browser.wait_for_text("Nothing is silenced.")?;
     browser.wait_for_text("Expired (")?;
     ensure!(silences_in_state(node, "active")?.is_empty());
@@ -183,10 +183,10 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     let time_intervals = json!([{"weekdays": ["sunday"], "times": [{"start_time": "02:00", "end_time": "04:00"}], "location": "Europe/Berlin"}]);
     create_silence_via_api(browser, "c", &time_intervals)?;
     browser.wait_for_text("only sunday 02:00–04:00 Europe/Berlin")?;
-    browser.click_element(&element_with_text("button", "Expire"), 0)?;
-    browser.click_element(&element_with_text("button", "Silence again"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Expire"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Silence again"), 0)?;
     browser.wait_for_text("No firing alert matches")?;
-    browser.click_element(&element_with_text("dialog button", "Silence"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Silence"), 0)?;
     browser.wait_for_text("Silenced until")?;
     let recreated: Vec<Value> =
         [silences_in_state(node, "active")?, silences_in_state(node, "pending")?].concat();

@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, encode_v2, send_write_request};
+use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 use super::browser::{self, Browser};
-use super::{HOSTILE, HOSTILE_ESCAPED, element_with_text, first_element, open_and_check_page, write_config};
+use super::{HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
 
 const CONFIG: &str = "global: {scrape_interval: 15s, evaluation_interval: 2s}
 isobar:
@@ -69,7 +69,7 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
 }
 
 fn panel_element(title: &str) -> String {
-    element_with_text(".dashboard-panel", title)
+    js_for_element_with_text(".dashboard-panel", title)
 }
 
 fn expect_panel_text(browser: &mut Browser, title: &str, text: &str) -> Result<()> {
@@ -121,9 +121,9 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
         "a[href^='dashboards?uid=other&var-a=a.1&from=']",
         "a[href^='graph?g0.expr=demo_disk']",
     ] {
-        browser.wait_for_js(&first_element(selector))?;
+        browser.wait_for_js(&js_for_first_matching_element(selector))?;
     }
-    ensure!(browser.eval_js(&first_element("main :is(img, script, [href^=javascript])"))?.is_null());
+    ensure!(browser.eval_js(&js_for_first_matching_element("main :is(img, script, [href^=javascript])"))?.is_null());
     expect_tooltip_text(browser, "Heat", "10 in total")?;
     browser.wait_for_js("document.querySelectorAll('.cursor:not([hidden])').length === 3")?;
 
@@ -132,17 +132,17 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
         queries.contains("vector(0.925)") && !queries.contains("vector(4711)"),
         "only visible panels query"
     );
-    browser.click_element(&element_with_text("summary", "Folded"), 0)?;
+    browser.click_element(&js_for_element_with_text("summary", "Folded"), 0)?;
     expect_panel_text(browser, "Later", "4711")
 }
 
 fn check_dashboard_state_in_url(browser: &mut Browser, range: &str) -> Result<()> {
-    browser.click_element(&element_with_text("summary", "factor"), 0)?;
-    browser.click_element(&element_with_text(".options button", "triple"), 0)?;
+    browser.click_element(&js_for_element_with_text("summary", "factor"), 0)?;
+    browser.click_element(&js_for_element_with_text(".options button", "triple"), 0)?;
     expect_panel_text(browser, "Old graph", "Max: 30 req/s")?;
 
     browser.wait_for_js("!document.querySelector('[aria-busy]')")?;
-    browser.drag_across(&first_element(".chart"), 0.4, 0.7)?;
+    browser.drag_across(&js_for_first_matching_element(".chart"), 0.4, 0.7)?;
     let url = browser.wait_for_js(&format!("!location.search.includes('{range}') && location.href"))?;
 
     browser.set_viewport(400, 800)?;
@@ -170,7 +170,7 @@ fn check_queries_export_as_dashboard(
         &["Export as dashboard"],
     )?;
     browser.eval_js("URL.createObjectURL = (blob) => (window.exported = blob, ''); HTMLAnchorElement.prototype.click = () => {}")?;
-    browser.click_element(&element_with_text("button", "Export"), 0)?;
+    browser.click_element(&js_for_element_with_text("button", "Export"), 0)?;
     std::fs::write(dir.join("new.json"), browser.eval_js("exported.text()")?.as_str().context("a file")?)?;
     open_and_check_page(
         browser,
@@ -198,7 +198,7 @@ fn check_service_and_metric_dashboards(browser: &mut Browser, node: &Node, range
 
     expect_tooltip_text(browser, "Latency", "p95 400 ms")?;
     expect_tooltip_text(browser, "Saturation: CPU cores", "0.25")?;
-    browser.wait_for_js(&first_element(".exemplar[href='https://traces.example/a%2Fb']"))?;
+    browser.wait_for_js(&js_for_first_matching_element(".exemplar[href='https://traces.example/a%2Fb']"))?;
     open_and_check_page(browser, node, "services?var-job=words", &["No known status label"])?;
 
     open_and_check_page(
@@ -220,14 +220,14 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("test.json"), include_str!("dashboard.json"))?;
     std::fs::write(dir.path().join("broken.json"), "<html>")?;
-    let mut node = Node::start(&dir.path().join("data"), &[&write_config(dir.path(), CONFIG)?])?;
+    let mut node = Node::start(&dir.path().join("data"), &[&write_config_file_and_build_flag(dir.path(), CONFIG)?])?;
     let end = SystemClock::new().now_ms();
     ensure!(
         send_write_request(
             &mut node.client(),
             Version::V2,
             None,
-            &encode_v2(&build_dashboard_test_series(end))
+            &encode_remote_write_v2(&build_dashboard_test_series(end))
         )?
         .status
             == 204

@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
-use tests::remote_write::{Version, encode_v2, send_write_request};
+use tests::remote_write::{Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
-use super::{demo_series, element_with_text, first_element, open_and_check_page, write_config};
+use super::{build_web_ui_test_series, js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
 
 const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
   {alert: Urgent, expr: vector(1), labels: {severity: critical}, annotations: {impact: No payments, runbook_url: 'docs/operate/runbooks.md#isobarnodedown'}},
@@ -25,7 +25,7 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
         three_nodes::start_cluster(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
     let now = SystemClock::new().now_ms();
     ensure!(
-        send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_v2(&demo_series(now)))?.status
+        send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&build_web_ui_test_series(now)))?.status
             == 204
     );
 
@@ -86,8 +86,8 @@ fn check_alerts_page_filters(browser: &mut Browser, node: &Node) -> Result<()> {
         browser.wait_for_text("impact: No payments")?;
         ensure!(browser.eval_js("document.body.innerText.includes('Minor')")? == false, "{path}");
     }
-    browser.wait_for_js(&element_with_text("a", "Graph"))?;
-    browser.wait_for_js(&first_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
+    browser.wait_for_js(&js_for_element_with_text("a", "Graph"))?;
+    browser.wait_for_js(&js_for_first_matching_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
 }
 
 fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) -> Result<()> {
@@ -97,7 +97,7 @@ fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) 
     browser.type_text("topk(3, ")?;
     browser.wait_for_js("document.querySelector('.signature b').textContent === 'vector'")?;
     browser.type_text("rate(up[")?;
-    browser.wait_for_js(&element_with_text("[role=option]", "15m"))?;
+    browser.wait_for_js(&js_for_element_with_text("[role=option]", "15m"))?;
 
     open_and_check_page(
         browser,
@@ -109,7 +109,7 @@ fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) 
 }
 
 /// Checks that the help link of each page points to a section of the manual.
-fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
+fn check_help_links_point_to_manual(browser: &mut Browser, node: &Node) -> Result<()> {
     let (_, script) = node.http_get("/ui/app.js")?;
     let links: Vec<&str> = script.split('"').filter(|text| text.contains(".md")).collect();
     ensure!(links.len() > 20);
@@ -128,7 +128,7 @@ fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
     }
 
     open_and_check_page(browser, node, "manual", &["Isobar documentation"])?;
-    browser.wait_for_js(&first_element("td a[href='manual?page=operate/slos.md']")).map(drop)
+    browser.wait_for_js(&js_for_first_matching_element("td a[href='manual?page=operate/slos.md']")).map(drop)
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     let common = format!(
         "rule_files: [rules.yml]\nscrape_configs: [{{job_name: a, scrape_interval: 1s, {unreachable_target}}}]\n"
     );
-    let flag = write_config(
+    let flag = write_config_file_and_build_flag(
         dir.path(),
         &format!("{common}alerting: {{alertmanagers: [{{{unreachable_target}}}]}}"),
     )?;
@@ -164,7 +164,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     open_and_check_page(&mut browser, &node, "silences?new=1", &["have no effect"])?;
     browser.wait_for_js(&format!(
         "{}.disabled && !document.querySelector('dialog')",
-        element_with_text("button", "New silence")
+        js_for_element_with_text("button", "New silence")
     ))?;
 
     open_and_check_page(
@@ -175,10 +175,10 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     )?;
     open_and_check_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
     check_query_autocomplete_and_explain_tab(&mut browser, &node)?;
-    check_manual_links(&mut browser, &node)?;
+    check_help_links_point_to_manual(&mut browser, &node)?;
     check_alerts_page_filters(&mut browser, &node)?;
 
-    write_config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
+    write_config_file_and_build_flag(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
     node.send_signal("HUP")?;
     wait_for_body(&mut node, "/api/v2/alerts/groups", "pager")?;
     open_and_check_page(
@@ -189,7 +189,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
     )?;
     check_alerts_page_filters(&mut browser, &node)?;
 
-    write_config(dir.path(), "rule_file: []")?;
+    write_config_file_and_build_flag(dir.path(), "rule_file: []")?;
     node.send_signal("HUP")?;
     open_and_check_page(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
 }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use tests::node::Node;
 
 use super::browser::{self, Browser};
-use super::{element_with_text, open_and_check_page, write_config};
+use super::{js_for_element_with_text, open_and_check_page, write_config_file_and_build_flag};
 
 #[test]
 fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
@@ -19,14 +19,14 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         "groups: [{name: g, interval: 1s, rules: [{alert: Down, expr: 'sum by (__region__) (vector(1))'}]}]";
     std::fs::write(dir.path().join("rules.yml"), rules)?;
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: team}\nreceivers: [{name: team}]")?;
-    let flag = write_config(dir.path(), "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}")?;
+    let flag = write_config_file_and_build_flag(dir.path(), "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}")?;
 
     let eu = Node::start(&dir.path().join("eu"), &[&flag])?;
     let us = Node::start(&dir.path().join("us"), &[&flag])?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| format!("{{name: {name}, endpoints: ['http://{}']}}", node.address));
     let flag =
-        write_config(dir.path(), &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")))?;
+        write_config_file_and_build_flag(dir.path(), &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")))?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
     frontend.poll_until_some(Duration::from_secs(60), "both alerts fire", |node| {
         Ok((node.http_get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))
@@ -38,9 +38,9 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     open_and_check_page(browser, &frontend, "alerts", &["2 firing"])?;
     open_and_check_page(browser, &frontend, "alerts?region=us", &["1 firing"])?;
 
-    browser.click_element(&element_with_text("main button", "Silence"), 0)?;
+    browser.click_element(&js_for_element_with_text("main button", "Silence"), 0)?;
     browser.wait_for_text("Silence 1 alert")?;
-    browser.click_element(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Silence 1 alert"), 0)?;
     browser.wait_for_text("1 muted")?;
     ensure!(eu.http_get("/api/v2/silences")?.1 == "[]");
     open_and_check_page(browser, &frontend, "silences", &["Active (1)", "__region__"])?;
@@ -53,6 +53,6 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         &["Region eu is not available", "in the regions that responded"],
     )?;
     open_and_check_page(browser, &frontend, "silences?new=1&filter=alertname%3DDown", &["Silence 1 alert"])?;
-    browser.click_element(&element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    browser.click_element(&js_for_element_with_text("dialog button", "Silence 1 alert"), 0)?;
     browser.wait_for_text("No effect in region eu")
 }

@@ -93,7 +93,7 @@ fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Val
 }
 
 #[test]
-fn transformations_return_the_expected_fields() -> Result<()> {
+fn dashboard_transformations_return_the_expected_fields() -> Result<()> {
     if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }

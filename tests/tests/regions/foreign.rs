@@ -9,15 +9,15 @@ use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tests::has_test_prerequisites;
-use tests::peer::{debian_prometheus, start_prometheus};
+use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::sink::start_mock_server;
 use tests::wire::WriteRequest;
 
-use super::{instant_query_path, region_config_entry, start_frontend, write_to_address};
+use super::{instant_query_path, region_config_entry, start_frontend, send_remote_write_to_address};
 
 #[test]
 fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
-    let binary = debian_prometheus();
+    let binary = debian_prometheus_server_path();
     if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
@@ -31,7 +31,7 @@ fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
     let now = SystemClock::new().now_ms() - 1_000;
     let request =
         WriteRequest::default().with_series(&[("__name__", "m"), ("job", "a")], &[(now, 1.0)], None);
-    write_to_address(
+    send_remote_write_to_address(
         &address,
         &request
             .with_series(&[("__name__", "m"), ("cluster", "us"), ("job", "b")], &[(now, 1.0)], None)

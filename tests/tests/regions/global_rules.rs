@@ -12,8 +12,8 @@ use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, build_silence_json, instant_query_path, metric_value, region_config_entry,
-    request_json, start_standalone_frontend, write_to_node,
+    REGIONS, TIMEOUT, build_silence_json, instant_query_path, scrape_node_metric_value, region_config_entry,
+    request_json, start_standalone_frontend, send_remote_write_to_node,
 };
 
 const STRICT_RULES: &str = "groups: [{name: strict, rules: [
@@ -122,12 +122,12 @@ fn wait_until(node: &mut Node, description: &str, predicate: impl Fn(&Node) -> R
     node.poll_until_some(TIMEOUT, description, |node| Ok(predicate(node)?.then_some(())))
 }
 
-fn write_errors_sample(nodes: &[&Node], job: &str, value: f64, ago_ms: i64) -> Result<()> {
+fn write_sample_of_errors_metric(nodes: &[&Node], job: &str, value: f64, ago_ms: i64) -> Result<()> {
     let sample = [(SystemClock::new().now_ms() - ago_ms, value)];
     let body = WriteRequest::default()
         .with_series(&[("__name__", "errors"), ("job", job)], &sample, None)
         .compressed_body();
-    nodes.iter().try_for_each(|node| write_to_node(node, &body))
+    nodes.iter().try_for_each(|node| send_remote_write_to_node(node, &body))
 }
 
 fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
@@ -137,14 +137,14 @@ fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
 #[test]
 fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
     let (federation, [ap, mut eu, mut us], frontend) = TestFederation::new()?;
-    [3_600_000, 0].into_iter().try_for_each(|ago| write_errors_sample(&[&ap, &eu, &us], "a", 2.0, ago))?;
+    [3_600_000, 0].into_iter().try_for_each(|ago| write_sample_of_errors_metric(&[&ap, &eu, &us], "a", 2.0, ago))?;
     for node in [&mut eu, &mut us] {
         wait_until(node, "the alert on the recorded series fires", |node| {
             Ok(fetch_strict_alert_rule(node)?["state"] == "firing")
         })?;
     }
-    // A firing alert does not prove that both regions have recorded the series: it also fires on
-    // the series that the other region recorded.
+    // A firing alert in a region does not prove that the region has recorded the series, because
+    // the alert also fires on the series that the other region recorded.
     wait_until(&mut eu, "both regions have recorded the series", |_| {
         Ok(
             frontend.get_api_data(&instant_query_path("sum(global:errors)"))?["stats"]["isobar"]["movedSeries"]
@@ -240,9 +240,9 @@ tests:
 #[test]
 fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Result<()> {
     let (federation, [ap, eu, mut us], frontend) = TestFederation::new()?;
-    let is_standby = |node: &Node| Ok(metric_value(node, "isobar_alerting_region_standby")? > 0.0);
-    // A region also reports standby until it has evaluated its rules, so wait for `eu` to become
-    // active too.
+    let is_standby = |node: &Node| Ok(scrape_node_metric_value(node, "isobar_alerting_region_standby")? > 0.0);
+    // Any region reports itself as the alerting standby until it has evaluated its rules, so also
+    // wait until region `eu` has stopped reporting that.
     let roles_are_settled = |us: &Node| {
         Ok(is_standby(us)? && !is_standby(&eu)? && fetch_strict_alert_rule(&eu)?["health"] == "ok")
     };
@@ -262,7 +262,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
         )?
         .0 == 200
     );
-    write_errors_sample(&[&ap, &eu, &us], "a", 2.0, 0)?;
+    write_sample_of_errors_metric(&[&ap, &eu, &us], "a", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("strict", "firing"), [1, 0])?;
     let standby_deadline = SystemClock::new().now_ms() + 17_000;
     wait_until(&mut us, "the standby delay has passed", |_| {
@@ -277,18 +277,18 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
             &LinkCondition::fully_blocked(),
         );
     }
-    write_errors_sample(&[&ap, &eu, &us], "b", 2.0, 0)?;
+    write_sample_of_errors_metric(&[&ap, &eu, &us], "b", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("b", "firing"), [1, 1])?;
     wait_until(&mut us, "the strict rule names the region", |node| {
         Ok(fetch_strict_alert_rule(node)?["lastError"].to_string().contains("region eu"))
     })?;
-    ensure!(metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0);
+    ensure!(scrape_node_metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0);
     federation.proxy.heal_links();
     wait_until(&mut us, "us is the standby again", is_standby)?;
 
     eu.kill()?;
     for (job, value) in [("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-        write_errors_sample(&[&ap, &us], job, value, 0)?;
+        write_sample_of_errors_metric(&[&ap, &us], job, value, 0)?;
     }
     federation.wait_for_notifications(&mut us, ("c", "firing"), [0, 1])?;
     ensure!(federation.notification_counts("b", "resolved") == [0, 0], "the alert depends on eu");
@@ -307,7 +307,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     })?;
     wait_until(&mut us, "b is resolved once all regions have new samples", |us| {
         for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-            write_errors_sample(&[&ap, &eu, us], job, value, 0)?;
+            write_sample_of_errors_metric(&[&ap, &eu, us], job, value, 0)?;
         }
         Ok(federation.notification_counts("b", "resolved") != [0, 0])
     })?;
@@ -323,13 +323,13 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
 fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed() -> Result<()> {
     let (federation, [ap, mut eu, us], _frontend) = TestFederation::new()?;
     us.kill()?;
-    write_errors_sample(&[&ap], "b", 9.0, 0)?;
-    write_errors_sample(&[&eu], "b", 0.0, 0)?;
+    write_sample_of_errors_metric(&[&ap], "b", 9.0, 0)?;
+    write_sample_of_errors_metric(&[&eu], "b", 0.0, 0)?;
     federation.wait_for_notifications(&mut eu, ("b", "firing"), [1, 0])?;
 
     ap.kill()?;
     wait_until(&mut eu, "the alert is unconfirmed", |node| {
-        Ok(metric_value(node, r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#)? == 1.0)
+        Ok(scrape_node_metric_value(node, r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#)? == 1.0)
     })?;
     let rule = eu.get_api_data("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"][0].take();
     ensure!(
@@ -347,9 +347,9 @@ fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed()
 
     eu.send_signal("HUP")?;
     wait_until(&mut eu, "the alert is resolved", |eu| {
-        // Keep writing: a region without new samples is treated as possibly still catching up after
-        // a pause.
-        write_errors_sample(&[eu], "b", 0.0, 0)?;
+        // Keep writing samples: a region without new samples is assumed to be possibly still
+        // catching up after an outage, which would keep the alert from resolving.
+        write_sample_of_errors_metric(&[eu], "b", 0.0, 0)?;
         Ok(federation.notification_counts("b", "resolved") == [1, 0])
     })
 }

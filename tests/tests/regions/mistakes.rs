@@ -12,11 +12,11 @@ use tests::wire::WriteRequest;
 
 use super::{
     TIMEOUT, instant_query_path, region_config_entry, start_frontend, start_single_node,
-    write_frontend_config, write_to_node,
+    write_frontend_config, send_remote_write_to_node,
 };
 
 fn write_sample_at(node: &Node, name: &str, value: f64, time: i64) -> Result<()> {
-    write_to_node(
+    send_remote_write_to_node(
         node,
         &WriteRequest::default().with_series(&[("__name__", name)], &[(time, value)], None).compressed_body(),
     )

@@ -13,8 +13,8 @@ use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, instant_query_path, metric_value, region_config_entry, start_standalone_frontend,
-    write_to_address,
+    TIMEOUT, instant_query_path, scrape_node_metric_value, region_config_entry, start_standalone_frontend,
+    send_remote_write_to_address,
 };
 
 const INTERVAL_MS: i64 = 15_000;
@@ -54,7 +54,7 @@ fn write_counter_series_with_gaps(
         let labels = [("__name__", "orders_total"), ("instance", instance), ("service.name", "shop")];
         request = request.with_series(&labels, &samples, None);
     }
-    write_to_address(&server.address, &request.compressed_body())
+    send_remote_write_to_address(&server.address, &request.compressed_body())
 }
 
 fn ha_pair_region_config_yaml(a: &Prometheus, b: &Prometheus) -> String {
@@ -64,7 +64,7 @@ fn ha_pair_region_config_yaml(a: &Prometheus, b: &Prometheus) -> String {
     )
 }
 
-fn get_json(frontend: &Node, path: &str) -> Result<Value> {
+fn fetch_json_from_frontend(frontend: &Node, path: &str) -> Result<Value> {
     Ok(serde_json::from_str(&frontend.http_get(path)?.1)?)
 }
 
@@ -121,14 +121,14 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     ensure!(pair_frontend.get_api_data("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
 
     let query = instant_query_path("orders_total{instance='one'}");
-    let before = get_json(&pair_frontend, &query)?;
+    let before = fetch_json_from_frontend(&pair_frontend, &query)?;
     drop(a);
-    let after = get_json(&pair_frontend, &query)?;
+    let after = fetch_json_from_frontend(&pair_frontend, &query)?;
     let labels = &before["data"]["result"][0]["metric"];
     ensure!(labels["cluster"] == "eu" && labels["prometheus_replica"].is_null(), "{before}");
     ensure!(before["warnings"].is_null() && after["data"]["result"][0]["metric"] == *labels, "{after}");
     ensure!(after["warnings"][0].to_string().contains("a replica was not read"), "{after}");
-    ensure!(metric_value(&pair_frontend, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
+    ensure!(scrape_node_metric_value(&pair_frontend, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
     Ok(())
 }
 
@@ -155,7 +155,7 @@ fn aggregations_merge_both_ha_replicas_and_keep_a_targets_own_replica_label() ->
             request = request.with_series(&[("__name__", "orders_total"), ("instance", name)], &orders, None);
             request = request.with_series(&[("__name__", "lag"), ("replica", name)], &[(end_ms, 10.0)], None);
         }
-        write_to_address(
+        send_remote_write_to_address(
             &server.address,
             &request.with_series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).compressed_body(),
         )?;
@@ -195,7 +195,7 @@ fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Resul
             request =
                 request.with_series(&labels[..2 - usize::from(replica.is_empty())], &[(now_ms, 10.0)], None);
         }
-        write_to_address(&server.address, &request.compressed_body())
+        send_remote_write_to_address(&server.address, &request.compressed_body())
     };
 
     let archive = start_configured_prometheus(&binary, &dir.path().join("archive"), "")?;
@@ -225,7 +225,7 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
         ("sum(archived{replica!='2'})", "10"),
         ("sum(both{replica='2'})", "10"),
     ] {
-        let response = get_json(&frontend, &instant_query_path(query))?;
+        let response = fetch_json_from_frontend(&frontend, &instant_query_path(query))?;
         let value = &response["data"]["result"][0]["value"][1];
         ensure!(value == expected && response["warnings"].is_null(), "{query}: {response}");
     }
@@ -264,14 +264,14 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
     )?;
 
     let alerts = frontend.poll_until_some(TIMEOUT, "the alert fires", |frontend| {
-        Ok(Some(get_json(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
+        Ok(Some(fetch_json_from_frontend(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
     })?;
     ensure!(alerts[0]["labels"] == json!({"alertname": "Down", "__region__": "eu"}), "{alerts}");
     ensure!(alerts[0]["external"] == true && alerts[1].is_null(), "{alerts}");
-    let groups = get_json(&frontend, "/api/v2/alerts/groups")?;
+    let groups = fetch_json_from_frontend(&frontend, "/api/v2/alerts/groups")?;
     ensure!(groups[0]["alerts"][0]["fingerprint"] == alerts[0]["fingerprint"], "{groups}");
     for filter in ["filter=alertname%3DOther", "filter=__region__%3Dus", "active=false", "receiver=team"] {
-        ensure!(get_json(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
+        ensure!(fetch_json_from_frontend(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
     }
 
     drop(server);
@@ -280,7 +280,7 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
 }
 
 #[test]
-fn misconfigured_regions_are_errors_and_warnings_are_forwarded() -> Result<()> {
+fn misconfigured_regions_fail_queries_and_region_warnings_are_forwarded() -> Result<()> {
     let Some(binary) = prometheus_binary() else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let archive = start_configured_prometheus(
@@ -307,10 +307,10 @@ fn misconfigured_regions_are_errors_and_warnings_are_forwarded() -> Result<()> {
     let status = frontend.get_api_data("/api/v1/federation/status")?;
     ensure!(status["regions"][0]["warnings"][0].to_string().contains("lookback delta is 5m"), "{status}");
 
-    ensure!(get_json(&frontend, &instant_query_path("up"))?["warnings"].is_null());
+    ensure!(fetch_json_from_frontend(&frontend, &instant_query_path("up"))?["warnings"].is_null());
     drop(archive);
     for query in ["sum(up)", "up"] {
-        let response = get_json(&frontend, &instant_query_path(query))?;
+        let response = fetch_json_from_frontend(&frontend, &instant_query_path(query))?;
         ensure!(response["warnings"][0].to_string().contains("region a: "), "{query}: {response}");
     }
     Ok(())

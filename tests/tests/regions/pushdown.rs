@@ -13,8 +13,8 @@ use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::sink::start_mock_server;
 
 use super::{
-    REGIONS, ensure_same_results, metric_value, region_config_entry, region_write_body, start_single_node,
-    start_standalone_frontend, write_to_address, write_to_node,
+    REGIONS, ensure_frontend_results_match_reference, scrape_node_metric_value, region_config_entry, build_remote_write_body_for_region, start_single_node,
+    start_standalone_frontend, send_remote_write_to_address, send_remote_write_to_node,
 };
 
 const PUSHDOWN_QUERIES: [&str; 9] = [
@@ -68,7 +68,7 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
         // Half of the series have their own `region` label, which is also an external label of the
         // server.
         [false, true].into_iter().try_for_each(|with_region_label| {
-            write_to_address(&address, &region_write_body(*region, with_region_label, now * 1_000, 0.1))
+            send_remote_write_to_address(&address, &build_remote_write_body_for_region(*region, with_region_label, now * 1_000, 0.1))
         })?;
         servers.push((region.0, address, process));
     }
@@ -102,7 +102,7 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
             ensure!(samples(&found) < samples(&expected), "{query} is not pushed down: {found}");
         }
     }
-    ensure!(metric_value(&pushdown_frontend, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
+    ensure!(scrape_node_metric_value(&pushdown_frontend, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
     Ok(())
 }
 
@@ -145,8 +145,8 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     let eu = start_single_node(dir.path(), "eu")?;
     let us = start_single_node(dir.path(), "us")?;
     for (node, region) in [(&eu, REGIONS[1]), (&us, REGIONS[2])] {
-        write_to_node(node, &region_write_body(region, false, now, 0.1))?;
-        write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
+        send_remote_write_to_node(node, &build_remote_write_body_for_region(region, false, now, 0.1))?;
+        send_remote_write_to_node(&reference, &build_remote_write_body_for_region(region, true, now, 0.1))?;
     }
 
     let regions = [
@@ -154,9 +154,9 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
         region_config_entry("us", &us.address, ""),
     ];
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
-    ensure_same_results(&reference, &frontend, now)?;
+    ensure_frontend_results_match_reference(&reference, &frontend, now)?;
     let fallbacks = |region| {
-        metric_value(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"))
+        scrape_node_metric_value(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"))
     };
     ensure!(fallbacks("eu")? > 10.0 && fallbacks("us")? < 1.0);
     Ok(())
@@ -174,7 +174,8 @@ fn aggregations_are_pushed_down_to_thanos_only_if_configured() -> Result<()> {
         } else if form.contains("dedup=false") {
             json!({"result": [replica("a"), replica("b")]})
         } else {
-            // The frontend's check of the PromQL version gets this response too, and accepts it.
+            // The mock Thanos returns this result for all other queries, including the one with
+            // which the frontend probes its PromQL version. That probe accepts it.
             let time = form.split('&').find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
             json!({"result": [{"metric": {}, "value": [time, "2"]}]})
         };

@@ -8,12 +8,12 @@ use tests::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, ensure_same_results, instant_query_path, region_config_entry, region_write_body,
-    start_frontend, start_single_node, write_to_node,
+    REGIONS, TIMEOUT, ensure_frontend_results_match_reference, instant_query_path, region_config_entry, build_remote_write_body_for_region,
+    start_frontend, start_single_node, send_remote_write_to_node,
 };
 
 fn write_single_series(node: &Node, name: &str, samples: &[(i64, f64)]) -> Result<()> {
-    write_to_node(
+    send_remote_write_to_node(
         node,
         &WriteRequest::default().with_series(&[("__name__", name)], samples, None).compressed_body(),
     )
@@ -30,10 +30,10 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
     let replica = start_single_node(dir, "copy")?;
     let reference = start_single_node(dir, "whole")?;
     for (node, region) in [&ap, &eu, &us].into_iter().zip(REGIONS) {
-        write_to_node(node, &region_write_body(region, false, now, 0.1))?;
-        write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
+        send_remote_write_to_node(node, &build_remote_write_body_for_region(region, false, now, 0.1))?;
+        send_remote_write_to_node(&reference, &build_remote_write_body_for_region(region, true, now, 0.1))?;
     }
-    write_to_node(&replica, &region_write_body(REGIONS[0], false, now, 0.1))?;
+    send_remote_write_to_node(&replica, &build_remote_write_body_for_region(REGIONS[0], false, now, 0.1))?;
     write_single_series(&ap, "gaps", &[(now - 3, 1.0), (now - 2, 20.0)])?;
     write_single_series(&replica, "gaps", &[(now - 2, 7_000.0), (now - 1, 300.0)])?;
 
@@ -49,7 +49,7 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
     ];
     let global = start_frontend(dir, "all", &regions)?;
 
-    ensure_same_results(&reference, &global, now)?;
+    ensure_frontend_results_match_reference(&reference, &global, now)?;
     ensure!(global.query_value("sum(sum_over_time(gaps{__region__='ap'}[1h]))", None)? == Some(321.0));
     let stats = global.get_api_data(&instant_query_path("sum(mem)"))?["stats"]["isobar"].take();
     ensure!(stats["movedSeries"] == 40, "only replica regions send raw series: {stats}");
@@ -74,7 +74,7 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
     ensure!(flat.query_value("count(mem)", None)? == Some(30.0));
 
     ap.kill()?;
-    ensure_same_results(&reference, &global, now)
+    ensure_frontend_results_match_reference(&reference, &global, now)
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn a_region_is_not_queried_until_it_may_have_matching_series() -> Result<()> {
     let now = SystemClock::new().now_ms();
     let eu = start_single_node(dir.path(), "eu")?;
     let us = start_single_node(dir.path(), "us")?;
-    write_to_node(&eu, &region_write_body(REGIONS[1], false, now, 1.0))?;
-    write_to_node(&us, &region_write_body(REGIONS[2], false, now, 1.0))?;
+    send_remote_write_to_node(&eu, &build_remote_write_body_for_region(REGIONS[1], false, now, 1.0))?;
+    send_remote_write_to_node(&us, &build_remote_write_body_for_region(REGIONS[2], false, now, 1.0))?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| region_config_entry(name, &node.address, "digest_max_age: 3s"));
     let mut frontend = start_frontend(dir.path(), "frontend", &regions)?;

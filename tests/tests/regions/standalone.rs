@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use tests::node::Node;
 
 use super::{
-    REGIONS, TIMEOUT, build_silence_json, region_config_entry, region_write_body, request_json,
-    start_single_node, start_standalone_frontend, write_frontend_config, write_to_node,
+    REGIONS, TIMEOUT, build_silence_json, region_config_entry, build_remote_write_body_for_region, request_json,
+    start_single_node, start_standalone_frontend, write_frontend_config, send_remote_write_to_node,
 };
 
 #[test]
 fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let region = start_single_node(dir.path(), "eu")?;
-    let samples = region_write_body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0);
-    write_to_node(&region, &samples)?;
+    let samples = build_remote_write_body_for_region(REGIONS[1], false, SystemClock::new().now_ms(), 1.0);
+    send_remote_write_to_node(&region, &samples)?;
     let frontend = start_standalone_frontend(
         dir.path(),
         &[region_config_entry("eu", "127.0.0.1:1", "")],
@@ -30,7 +30,7 @@ fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> 
         ensure!(frontend.query_value("count(mem)", None)? == Some(20.0));
     }
 
-    let error = write_to_node(&frontend, &samples).unwrap_err().to_string();
+    let error = send_remote_write_to_node(&frontend, &samples).unwrap_err().to_string();
     ensure!(error.starts_with("503") && error.contains("standalone frontend"), "{error}");
     ensure!(frontend.stop()?.0.success() && !dir.path().join("unused").try_exists()?);
     Ok(())

@@ -11,10 +11,10 @@ use tests::cluster::{
 };
 use tests::node::Node;
 use tests::oracle::Writer;
-use tests::remote_write::{self, Series, Version, encode_v1};
+use tests::remote_write::{self, Series, Version, encode_remote_write_v1};
 
 use super::{
-    NodeSite, allocate_node_dirs_and_addresses, wait_for_blocking_reason, write_until_requests_acknowledged,
+    NodeSite, allocate_node_dirs_and_addresses, wait_for_not_ready_reason, write_until_requests_acknowledged,
 };
 
 #[test]
@@ -52,7 +52,7 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     std::fs::write(secret_file(&sites[2]), old_secret)?;
     let mut c =
         sites[2].spawn_node(&[&format!("--cluster.secret-file={}", secret_file(&sites[2]).display())])?;
-    wait_for_blocking_reason(&mut c, "waiting for a response from a, b")?;
+    wait_for_not_ready_reason(&mut c, "waiting for a response from a, b")?;
     std::fs::write(secret_file(&sites[2]), new_secret)?;
     c.wait_until_ready()
 }
@@ -172,7 +172,7 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
         Series::from_labels(&[("__name__", "large"), ("instance", &format!("{n:0>100}"))])
             .with_float(now, 1.0)
     };
-    let body = encode_v1(&(0..6000).map(series).collect::<Vec<_>>());
+    let body = encode_remote_write_v1(&(0..6000).map(series).collect::<Vec<_>>());
     let response = remote_write::send_write_request(
         &mut nodes[0].client().with_read_timeout(CLUSTER_TIMEOUT),
         Version::V1,
@@ -214,7 +214,7 @@ fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()
     let flags_without_secret = [config, "--node.name=b".to_owned(), format!("--cluster.join={peers}")];
     let (mut b, _) = spawn_cluster_node(&dir.path().join("b"), &flags_without_secret)?;
     b.wait_for_http()?;
-    wait_for_blocking_reason(&mut b, "does not know the cluster's secret")?;
+    wait_for_not_ready_reason(&mut b, "does not know the cluster's secret")?;
     b.kill()?;
 
     let secret = format!("--cluster.secret-file={}", dir.path().join("a/cluster.secret").display());

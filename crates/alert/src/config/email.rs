@@ -127,7 +127,7 @@ pub(super) fn read_email_config(
         if headers.insert(name.clone(), value).is_some() {
             fields.report_error(
                 "headers",
-                format!("duplicate header {} in email config", golang::quote(&name)),
+                format!("duplicate header {} in email config", golang::quote_go_string(&name)),
             );
         }
     }
@@ -144,8 +144,8 @@ pub(super) fn read_email_config(
         threading,
         hello: fields.read_non_empty_string("hello").unwrap_or_else(|| smtp.hello.clone()),
         username: fields.read_non_empty_string("auth_username").unwrap_or_else(|| smtp.username.clone()),
-        password: read_credential(fields, "auth_password").or(smtp.password.clone()),
-        secret: read_credential(fields, "auth_secret").or(smtp.secret.clone()),
+        password: read_inline_or_file_secret(fields, "auth_password").or(smtp.password.clone()),
+        secret: read_inline_or_file_secret(fields, "auth_secret").or(smtp.secret.clone()),
         identity: fields.read_non_empty_string("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
         require_tls: fields.read_bool("require_tls").unwrap_or(smtp.require_tls),
         implicit_tls: fields.read_bool("force_implicit_tls").or(smtp.implicit_tls),
@@ -156,7 +156,7 @@ pub(super) fn read_email_config(
 
 /// Reads a secret. Unlike elsewhere, both `key` and its `_file` variant may be set; the file takes
 /// precedence.
-fn read_credential(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
+fn read_inline_or_file_secret(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
     let inline = fields.read_secret(key);
     let file = fields.read_path(&format!("{key}_file"));
     if inline.is_some() && file.is_some() {

@@ -97,8 +97,8 @@ impl<'n> MaskedYamlWriter<'n> {
             }
             // Strings are quoted as in Go: its escapes are valid in YAML, and cover the characters
             // that YAML forbids.
-            Kind::Text(text) if self.is_in_routing_section() => golang::quote(text),
-            Kind::Text(text) => golang::quote(&model::text::mask_url_passwords(text)),
+            Kind::Text(text) if self.is_in_routing_section() => golang::quote_go_string(text),
+            Kind::Text(text) => golang::quote_go_string(&model::text::mask_url_passwords(text)),
             Kind::Null => "null".into(),
             Kind::Map(_) => "{}".into(),
             Kind::List(_) => "[]".into(),
@@ -126,5 +126,5 @@ fn format_yaml_key(key: &Node) -> String {
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
         && !name.eq_ignore_ascii_case("null");
-    if is_plain { name.to_owned() } else { golang::quote(name) }
+    if is_plain { name.to_owned() } else { golang::quote_go_string(name) }
 }

@@ -49,7 +49,7 @@ pub struct Config {
     pub templates: Vec<String>,
     /// Time intervals by name.
     pub intervals: BTreeMap<String, Vec<Interval>>,
-    /// The settings that are accepted but have no effect yet.
+    /// The settings in alertmanager.yml that are accepted but have no effect yet.
     pub inactive_settings: Vec<String>,
     /// Problems that do not stop the file from loading, with line and column.
     pub warnings: Vec<String>,
@@ -133,7 +133,7 @@ impl Config {
     /// Reads a file in UTF-8 or UTF-16, as go-yaml does.
     pub fn read_config_text(path: &Path) -> Result<String, String> {
         let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-        model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+        model::text::decode_utf8_or_utf16_text(&bytes).map(String::from).map_err(|error| error.to_string())
     }
 
     /// Loads the file at `path`, if any, and merges the YAML `fragments` into it. Each fragment may
@@ -187,7 +187,7 @@ impl Config {
 const EMPTY_CONFIG_YAML: &str = "route: {receiver: nobody}\nreceivers: [{name: nobody}]\n";
 
 fn parse_yaml(text: &str) -> Result<Node, ConfigError> {
-    golang::yaml::parse(text).map_err(|error| ConfigError(vec![error.to_string()]))
+    golang::yaml::parse_yaml_document(text).map_err(|error| ConfigError(vec![error.to_string()]))
 }
 
 /// Returns the value of `key` in a mapping.
@@ -231,7 +231,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
         if receivers.contains_key(&receiver.name) {
             top.report_error_at(
                 item,
-                format!("notification config name {} is not unique", golang::quote(&receiver.name)),
+                format!("notification config name {} is not unique", golang::quote_go_string(&receiver.name)),
             );
         }
         receiver_names.push(receiver.name.clone());
@@ -305,7 +305,7 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
             }
             named.report_unknown_keys();
             if intervals.insert(name.clone(), times).is_some() {
-                top.report_error_at(item, format!("{description} {} is not unique", golang::quote(&name)));
+                top.report_error_at(item, format!("{description} {} is not unique", golang::quote_go_string(&name)));
             }
         }
     }
@@ -314,7 +314,7 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
 
 /// Reads label matchers from the deprecated mappings at `equal_key` and `regex_key`, and from the
 /// list at `list_key`.
-fn read_matchers(
+fn read_alertmanager_config_matchers(
     fields: &mut MappingReader<'_>,
     equal_key: &str,
     regex_key: &str,
@@ -326,7 +326,7 @@ fn read_matchers(
             (op, fields.take_non_null_value(key).map(|node| &node.kind))
         {
             for (name, _) in pairs.iter().filter(|(_, value)| value.kind == Kind::Null) {
-                let quoted = golang::quote(name.scalar_text().unwrap_or_default());
+                let quoted = golang::quote_go_string(name.scalar_text().unwrap_or_default());
                 fields.report_error_at(name, format!("invalid regexp value for {quoted}"));
             }
         }
@@ -338,7 +338,7 @@ fn read_matchers(
             let value = if op == model::MatchOp::Regex { format!("^(?:{value})$") } else { value };
             match Matcher::new(&name, op, value) {
                 Ok(matcher) if is_valid_name => matchers.push(matcher),
-                Ok(_) => fields.report_error(key, format!("invalid label name {}", golang::quote(&name))),
+                Ok(_) => fields.report_error(key, format!("invalid label name {}", golang::quote_go_string(&name))),
                 Err(error) => fields.report_error(key, error),
             }
         }
@@ -358,8 +358,8 @@ fn read_matchers(
 fn read_inhibit_rule(mut fields: MappingReader<'_>) -> InhibitRule {
     let rule = InhibitRule {
         name: fields.read_string("name").unwrap_or_default(),
-        source: read_matchers(&mut fields, "source_match", "source_match_re", "source_matchers"),
-        target: read_matchers(&mut fields, "target_match", "target_match_re", "target_matchers"),
+        source: read_alertmanager_config_matchers(&mut fields, "source_match", "source_match_re", "source_matchers"),
+        target: read_alertmanager_config_matchers(&mut fields, "target_match", "target_match_re", "target_matchers"),
         equal: fields.read_string_list("equal").unwrap_or_default(),
     };
     if rule.equal.iter().any(String::is_empty) {
@@ -375,7 +375,7 @@ fn read_root_route(
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
-    let route = read_route(reader.mapping_reader(node, "config.plain"), None, receivers, intervals);
+    let route = read_alert_route_config(reader.mapping_reader(node, "config.plain"), None, receivers, intervals);
 
     let fields = reader.mapping_reader(node, "config.plain");
     for (is_invalid, key, message) in [
@@ -403,26 +403,26 @@ fn read_root_route(
 /// The maximum nesting depth of routes.
 const MAX_ROUTE_DEPTH: usize = 100;
 
-fn read_route(
+fn read_alert_route_config(
     mut fields: MappingReader<'_>,
     parent: Option<(&Route, usize)>,
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
-    let matchers = read_matchers(&mut fields, "match", "match_re", "matchers");
+    let matchers = read_alertmanager_config_matchers(&mut fields, "match", "match_re", "matchers");
     let mut route = Route::new_inheriting_from_parent(parent, matchers);
     if let Some(name) = fields.read_non_empty_string("receiver") {
         if !receivers.contains_key(&name) {
             fields.report_error(
                 "receiver",
-                format!("undefined receiver {} used in route", golang::quote(&name)),
+                format!("undefined receiver {} used in route", golang::quote_go_string(&name)),
             );
         }
         route.receiver = name;
     }
 
     read_route_group_by_labels(&mut fields, &mut route);
-    route.timers = read_group_timers(&mut fields, route.timers);
+    route.timers = read_alert_group_timers(&mut fields, route.timers);
     for (key, interval_names) in [
         ("mute_time_intervals", &mut route.mute_time_intervals),
         ("active_time_intervals", &mut route.active_time_intervals),
@@ -430,7 +430,7 @@ fn read_route(
         *interval_names = fields.read_string_list(key).unwrap_or_default();
         for name in interval_names.iter().filter(|name| !intervals.contains_key(*name)) {
             fields
-                .report_error(key, format!("undefined time interval {} used in route", golang::quote(name)));
+                .report_error(key, format!("undefined time interval {} used in route", golang::quote_go_string(name)));
         }
     }
 
@@ -447,7 +447,7 @@ fn read_route(
         fields.report_error("routes", format!("routes nest deeper than {MAX_ROUTE_DEPTH}"));
     } else {
         let read_child = |(index, node)| {
-            read_route(
+            read_alert_route_config(
                 fields.nested_reader(node, "config.plain"),
                 Some((&route, index)),
                 receivers,
@@ -476,13 +476,13 @@ fn read_route_group_by_labels(fields: &mut MappingReader<'_>, route: &mut Route)
             fields.report_error("group_by", "invalid label name \"\" in group_by list");
         }
         if !has_wildcard && names[..index].contains(name) {
-            fields.report_error("group_by", format!("duplicated label {} in group_by", golang::quote(name)));
+            fields.report_error("group_by", format!("duplicated label {} in group_by", golang::quote_go_string(name)));
         }
     }
     route.group_by = if has_wildcard { None } else { Some(names) };
 }
 
-fn read_group_timers(fields: &mut MappingReader<'_>, inherited: GroupTimers) -> GroupTimers {
+fn read_alert_group_timers(fields: &mut MappingReader<'_>, inherited: GroupTimers) -> GroupTimers {
     let mut read_positive = |key: &str| {
         let value = fields.read_duration(key);
         if value == Some(0) {

@@ -8,7 +8,7 @@ use super::receiver::{
     IncidentIo, Jira, JiraText, LegacyTeams, Mattermost, MattermostAttachment, Payload, Pushover,
     RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
-use super::services::{GlobalDefaults, IntegrationOptions, read_api_url, read_list_items, read_webhook_url};
+use super::services::{GlobalDefaults, IntegrationOptions, read_receiver_or_global_api_url, read_yaml_list_of_mappings, read_webhook_url};
 use crate::yaml_reader::{AUTHORIZATION_KEYS, MappingReader};
 
 /// The defaults in `global` for the less common integrations.
@@ -50,7 +50,7 @@ impl ReceiverGlobals {
 }
 
 /// Passes `value` through, and reports the error `message` at `key` if it is missing.
-fn require_value<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
+fn report_error_if_config_value_missing<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
     if value.is_none() {
         fields.report_error(key, message);
     }
@@ -63,9 +63,9 @@ pub(super) fn read_pushover_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let user = fields.read_inline_or_file_secret("user_key", "user_key_file");
-    let user = require_value(fields, "user_key", user, "one of user_key or user_key_file must be configured");
+    let user = report_error_if_config_value_missing(fields, "user_key", user, "one of user_key or user_key_file must be configured");
     let token = fields.read_inline_or_file_secret("token", "token_file");
-    let token = require_value(fields, "token", token, "one of token or token_file must be configured");
+    let token = report_error_if_config_value_missing(fields, "token", token, "one of token or token_file must be configured");
 
     let html = fields.read_bool("html").unwrap_or(false);
     let monospace = fields.read_bool("monospace").unwrap_or(false);
@@ -117,7 +117,7 @@ pub(super) fn read_victorops_config(
     let key = fields
         .read_inline_or_file_secret("api_key", "api_key_file")
         .or(global.other_receivers.victorops_key.clone());
-    let key = require_value(fields, "api_key", key, "no global VictorOps API Key set");
+    let key = report_error_if_config_value_missing(fields, "api_key", key, "no global VictorOps API Key set");
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -141,7 +141,7 @@ pub(super) fn read_victorops_config(
         fields.report_error("custom_fields", message);
     }
 
-    let url = read_api_url(fields, "api_url", global.other_receivers.victorops_url.as_ref(), "VictorOps");
+    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.victorops_url.as_ref(), "VictorOps");
     Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom_fields: custom, key: key? })))
 }
 
@@ -160,7 +160,7 @@ pub(super) fn read_webex_config(
     if !fields.has_authorization() {
         fields.report_error("http_config", "missing webex_configs.http_config.authorization");
     }
-    let url = read_api_url(fields, "api_url", global.other_receivers.webex_url.as_ref(), "Webex");
+    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.webex_url.as_ref(), "Webex");
     Some(Service::Webex(Webex { url, texts }))
 }
 
@@ -173,9 +173,9 @@ pub(super) fn read_wechat_config(
         .read_inline_or_file_secret("api_secret", "api_secret_file")
         .or(global.other_receivers.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
-    let secret = require_value(fields, "api_secret", secret, missing);
+    let secret = report_error_if_config_value_missing(fields, "api_secret", secret, missing);
     let corp = fields.read_non_empty_string("corp_id").or(global.other_receivers.wechat_corp.clone());
-    let corp = require_value(fields, "corp_id", corp, "no global Wechat CorpID set");
+    let corp = report_error_if_config_value_missing(fields, "corp_id", corp, "no global Wechat CorpID set");
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -190,12 +190,12 @@ pub(super) fn read_wechat_config(
 
     let kind = fields.read_non_empty_string("message_type").unwrap_or_else(|| "text".into());
     if !matches!(kind.as_str(), "text" | "markdown") {
-        let quoted = golang::quote(&kind);
+        let quoted = golang::quote_go_string(&kind);
         let message = format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
         fields.report_error("message_type", message);
     }
 
-    let url = read_api_url(fields, "api_url", global.other_receivers.wechat_url.as_ref(), "Wechat");
+    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.wechat_url.as_ref(), "Wechat");
     let is_markdown = kind == "markdown";
     Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp_id: corp? })))
 }
@@ -222,7 +222,7 @@ pub(super) fn read_incidentio_config(
     options.timeout = fields.read_timeout("timeout");
     let max_alerts = usize::try_from(fields.read_int("max_alerts")).unwrap_or(0);
     let url = fields.read_secret_url("url", "url_file");
-    let url = require_value(fields, "url", url, "one of url or url_file must be configured");
+    let url = report_error_if_config_value_missing(fields, "url", url, "one of url or url_file must be configured");
 
     let token = fields.read_inline_or_file_secret("alert_source_token", "alert_source_token_file");
     match (fields.has_authorization(), &token) {
@@ -246,14 +246,14 @@ pub(super) fn read_incidentio_config(
 
 /// Reads a field of a Rocket.Chat or Mattermost message attachment. `default_short` applies if the
 /// field has no `short` key.
-fn read_attachment_field(inner: &mut MappingReader<'_>, default_short: bool) -> SlackField {
+fn read_chat_attachment_field_config(inner: &mut MappingReader<'_>, default_short: bool) -> SlackField {
     let texts = TemplateFields::read_with_defaults(inner, &[("title", ""), ("value", "")]);
     SlackField { texts, short: inner.read_bool("short").unwrap_or(default_short) }
 }
 
 fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
-    read_list_items(fields, "fields", |inner| {
-        let field = read_attachment_field(inner, false);
+    read_yaml_list_of_mappings(fields, "fields", |inner| {
+        let field = read_chat_attachment_field_config(inner, false);
         for key in ["title", "value"].iter().filter(|key| field.texts.get(key).is_empty()) {
             inner.report_error(key, format!("missing {key} in Mattermost field configuration"));
         }
@@ -277,14 +277,14 @@ pub(super) fn read_rocketchat_config(
         .or(global.other_receivers.rocketchat_user.clone())
         .or_else(|| read_rocketchat_token(fields, "token_id"));
     let missing = "no global Rocketchat TokenID set either inline or in a file";
-    let user = require_value(fields, "token_id", user, missing);
+    let user = report_error_if_config_value_missing(fields, "token_id", user, missing);
 
     let token = fields
         .read_inline_or_file_secret("token", "token_file")
         .or(global.other_receivers.rocketchat_token.clone())
         .or_else(|| read_rocketchat_token(fields, "token"));
     let missing = "no global Rocketchat Token set either inline or in a file";
-    let token = require_value(fields, "token", token, missing);
+    let token = report_error_if_config_value_missing(fields, "token", token, missing);
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -305,7 +305,7 @@ pub(super) fn read_rocketchat_config(
     // Alertmanager also accepts and ignores `link_names`.
     fields.take_non_null_value("link_names");
 
-    let actions = read_list_items(fields, "actions", |inner| {
+    let actions = read_yaml_list_of_mappings(fields, "actions", |inner| {
         // Accept and ignore these keys of a Rocket.Chat action, as Alertmanager does. Its
         // documentation spells them with underscores, and its loader without.
         for key in [
@@ -325,7 +325,7 @@ pub(super) fn read_rocketchat_config(
     Some(Service::RocketChat(Box::new(RocketChat {
         url: fields.read_url("api_url").unwrap_or_else(|| global.other_receivers.rocketchat_url.clone()),
         texts,
-        fields: read_list_items(fields, "fields", |inner| read_attachment_field(inner, short)),
+        fields: read_yaml_list_of_mappings(fields, "fields", |inner| read_chat_attachment_field_config(inner, short)),
         actions,
         user: user?,
         token: token?,
@@ -357,7 +357,7 @@ pub(super) fn read_mattermost_config(
         .read_secret_url("webhook_url", "webhook_url_file")
         .or(global.other_receivers.mattermost_url.clone());
     let missing = "missing webhook_url or webhook_url_file on mattermost_config";
-    let url = require_value(fields, "webhook_url", url, missing);
+    let url = report_error_if_config_value_missing(fields, "webhook_url", url, missing);
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -385,7 +385,7 @@ pub(super) fn read_mattermost_config(
         texts: TemplateFields::read_with_defaults(fields, &default_texts),
         fields: read_mattermost_fields(fields),
     };
-    let attachments = read_list_items(fields, "attachments", |inner| MattermostAttachment {
+    let attachments = read_yaml_list_of_mappings(fields, "attachments", |inner| MattermostAttachment {
         texts: TemplateFields::read_with_defaults(inner, &MATTERMOST_ATTACHMENT),
         fields: read_mattermost_fields(inner),
     });
@@ -415,7 +415,7 @@ pub(super) fn read_mattermost_config(
 
 /// Reads the summary or description of a Jira issue: a plain template, or a section in which
 /// `enable_update: false` preserves manual edits.
-fn read_jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
+fn read_jira_summary_or_description(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
     let is_section = fields.take_non_null_value(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
@@ -439,7 +439,7 @@ pub(super) fn read_jira_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let url = fields.read_url("api_url").or(global.other_receivers.jira_url.clone());
-    let url = require_value(fields, "api_url", url, "no global Jira Cloud URL set");
+    let url = report_error_if_config_value_missing(fields, "api_url", url, "no global Jira Cloud URL set");
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -469,11 +469,11 @@ pub(super) fn read_jira_config(
         is_cloud: kind == "cloud" || kind == "auto" && host.ends_with("atlassian.net"),
         url,
         texts,
-        summary: read_jira_text(fields, "summary", r#"{{ template "jira.default.summary" . }}"#),
-        description: read_jira_text(fields, "description", r#"{{ template "jira.default.description" . }}"#),
+        summary: read_jira_summary_or_description(fields, "summary", r#"{{ template "jira.default.summary" . }}"#),
+        description: read_jira_summary_or_description(fields, "description", r#"{{ template "jira.default.description" . }}"#),
         labels,
         reopen_minutes: fields.read_duration("reopen_duration").unwrap_or(0) / 60_000,
-        custom_fields: Payload::read_payload_map(fields, "fields"),
+        custom_fields: Payload::read_yaml_map_of_templates(fields, "fields"),
     })))
 }
 
@@ -495,8 +495,8 @@ pub(super) fn read_sns_config(
     );
 
     let targets = ["topic_arn", "phone_number", "target_arn"];
-    // Setting none or two of the SNS destinations is an error. All three are accepted, as in
-    // Alertmanager.
+    // An SNS receiver must set one of its three destination keys. Setting two is an error, but
+    // setting all three is accepted, because Alertmanager accepts it too.
     if matches!(targets.iter().filter(|key| !texts.get(key).is_empty()).count(), 0 | 2) {
         let message = "must provide either a Target ARN, Topic ARN, or Phone Number for SNS config";
         fields.report_error("topic_arn", message);

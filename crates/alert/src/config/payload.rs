@@ -13,7 +13,7 @@ pub struct Payload(pub Value);
 
 impl PartialEq for Payload {
     fn eq(&self, other: &Self) -> bool {
-        golang::to_json(&self.0) == golang::to_json(&other.0)
+        golang::encode_go_value_as_json(&self.0) == golang::encode_go_value_as_json(&other.0)
     }
 }
 
@@ -23,7 +23,7 @@ impl Payload {
     pub(super) fn read_from_yaml(fields: &MappingReader<'_>, key: &str, node: &Node) -> Self {
         let read = |node: &Node| Self::read_from_yaml(fields, key, node).0;
         Self(match &node.kind {
-            Kind::List(items) => Value::any_list(items.iter().map(read).collect()),
+            Kind::List(items) => Value::new_untyped_list(items.iter().map(read).collect()),
             Kind::Map(pairs) => {
                 let mut entries = BTreeMap::new();
                 for (name, value) in pairs {
@@ -37,7 +37,7 @@ impl Payload {
                         fields.reader.report_warning_at(name, message);
                     }
                 }
-                Value::any_map(entries)
+                Value::new_untyped_map(entries)
             }
             _ => {
                 fields.warn_if_template_invalid(key, key, node.scalar_text().unwrap_or_default());
@@ -47,7 +47,7 @@ impl Payload {
     }
 
     /// Reads a mapping whose top-level keys are treated as strings, whatever their YAML type.
-    pub(super) fn read_payload_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
+    pub(super) fn read_yaml_map_of_templates(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
         let pairs = fields.read_key_value_pairs(key).iter();
         pairs
             .map(|(name, value)| {

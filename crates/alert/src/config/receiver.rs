@@ -42,7 +42,7 @@ impl HttpConfigYaml {
     /// Returns the top-level keys and values of the `http_config`. Its text was generated from a
     /// YAML tree, so it always parses.
     fn parse_top_level_yaml_pairs(&self) -> Option<Vec<(Node, Node)>> {
-        match golang::yaml::parse(self.http_config_yaml()).ok()?.kind {
+        match golang::yaml::parse_yaml_document(self.http_config_yaml()).ok()?.kind {
             Kind::Map(pairs) => Some(pairs),
             _ => None,
         }

@@ -84,8 +84,8 @@ impl GlobalDefaults {
         let slack_url = fields.read_secret_url("slack_api_url", "slack_api_url_file");
         let slack_token = fields.read_inline_or_file_secret("slack_app_token", "slack_app_token_file");
         let slack_app_url = fields.read_url_or_default("slack_app_url", SLACK_APP_URL);
-        // Configurations with a Slack app token in `http_config` set `slack_api_url` to the value
-        // of `slack_app_url`.
+        // `slack_api_url` may accompany a Slack app token if it equals `slack_app_url`, because
+        // configurations that keep the token in `http_config` set it to that value.
         let is_app =
             matches!(&slack_url, Some(Source::Inline(url)) if Some(url.expose()) == slack_app_url.as_deref());
         if slack_url.is_some() && slack_token.is_some() && !is_app {
@@ -127,7 +127,7 @@ impl GlobalDefaults {
 
 /// Reads the URL of a service's API: the receiver's own, or else the global one. Reports an error
 /// if the global one is needed but was set to null.
-pub(super) fn read_api_url(
+pub(super) fn read_receiver_or_global_api_url(
     fields: &mut MappingReader<'_>,
     key: &str,
     global: Option<&String>,
@@ -193,7 +193,7 @@ impl Receiver {
         }
         let mut labels = fields.read_string_map("labels");
         if labels.insert("name".into(), name.clone()).is_some_and(|old| old != name) {
-            let quoted = golang::quote(&name);
+            let quoted = golang::quote_go_string(&name);
             fields
                 .report_error("labels", format!("receiver label \"name\" must match receiver name {quoted}"));
         }
@@ -257,7 +257,7 @@ fn read_slack_config(
     options.timeout = fields.read_timeout("timeout");
     let own_url = fields.read_secret_url("api_url", "api_url_file");
     let own_token = fields.read_inline_or_file_secret("app_token", "app_token_file");
-    let app_url = read_api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
+    let app_url = read_receiver_or_global_api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
     if own_url.is_some() && own_token.is_some() {
         let message = "at most one of api_url/api_url_file & app_token/app_token_file must be configured";
         fields.report_error("app_token", message);
@@ -291,14 +291,14 @@ fn read_slack_config(
     let slack = Slack {
         token,
         texts: TemplateFields::read_with_defaults(fields, &SLACK_TEXTS),
-        fields: read_list_items(fields, "fields", |inner| {
+        fields: read_yaml_list_of_mappings(fields, "fields", |inner| {
             let texts = TemplateFields::read_with_defaults(inner, &[("title", ""), ("value", "")]);
             for key in ["title", "value"].iter().filter(|key| texts.get(key).is_empty()) {
                 inner.report_error(key, format!("missing {key} in Slack field configuration"));
             }
             SlackField { texts, short: inner.read_bool("short").unwrap_or(short) }
         }),
-        actions: read_list_items(fields, "actions", read_slack_action),
+        actions: read_yaml_list_of_mappings(fields, "actions", read_slack_action),
         link_names: fields.read_bool("link_names").unwrap_or(false),
         mrkdwn_in: fields.read_string_list("mrkdwn_in").unwrap_or_default(),
         url: url?,
@@ -337,7 +337,7 @@ fn read_slack_action(inner: &mut MappingReader<'_>) -> SlackAction {
 }
 
 /// Reads each mapping of the list at `key` with `read`, skipping null items.
-pub(super) fn read_list_items<T>(
+pub(super) fn read_yaml_list_of_mappings<T>(
     fields: &mut MappingReader<'_>,
     key: &str,
     mut read: impl FnMut(&mut MappingReader<'_>) -> T,
@@ -370,18 +370,18 @@ fn read_pagerduty_config(
     }
     let mut details: BTreeMap<String, Payload> =
         PAGERDUTY_DETAILS.iter().map(|(key, text)| ((*key).to_owned(), Payload((*text).into()))).collect();
-    details.extend(Payload::read_payload_map(fields, "details"));
+    details.extend(Payload::read_yaml_map_of_templates(fields, "details"));
 
     let is_v1 = service_key.is_some();
     Some(Service::PagerDuty(Box::new(PagerDuty {
-        url: read_api_url(fields, "url", global.pagerduty_url.as_ref(), "PagerDuty"),
+        url: read_receiver_or_global_api_url(fields, "url", global.pagerduty_url.as_ref(), "PagerDuty"),
         is_v1,
         texts,
         details,
-        images: read_list_items(fields, "images", |inner| {
+        images: read_yaml_list_of_mappings(fields, "images", |inner| {
             TemplateFields::read_with_defaults(inner, &[("src", ""), ("alt", ""), ("href", "")])
         }),
-        links: read_list_items(fields, "links", |inner| {
+        links: read_yaml_list_of_mappings(fields, "links", |inner| {
             TemplateFields::read_with_defaults(inner, &[("href", ""), ("text", "")])
         }),
         key: service_key.or(routing_key)?,
@@ -401,8 +401,8 @@ fn read_teams_config(
     global: &GlobalDefaults,
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
-    // Unlike all other integrations, Microsoft Teams adds the global proxy to its own
-    // `http_config`.
+    // Microsoft Teams is the only integration whose own `http_config` inherits the proxy of the
+    // global `http_config`.
     options.http.inherit_proxy(&global.http);
     let keys = [
         ("title", r#"{{ template "msteamsv2.default.title" . }}"#),
@@ -489,13 +489,13 @@ fn read_opsgenie_config(
         fields.report_error("api_key", "no global OpsGenie API Key set either inline or in a file");
     }
 
-    let mut url = read_api_url(fields, "api_url", global.opsgenie_url.as_ref(), "OpsGenie");
+    let mut url = read_receiver_or_global_api_url(fields, "api_url", global.opsgenie_url.as_ref(), "OpsGenie");
     if !url.ends_with('/') {
         url.push('/');
     }
 
     let details = fields.read_template_map("details");
-    let responders = read_list_items(fields, "responders", |inner| {
+    let responders = read_yaml_list_of_mappings(fields, "responders", |inner| {
         let texts = TemplateFields::read_with_defaults(
             inner,
             &[("id", ""), ("name", ""), ("username", ""), ("type", "")],

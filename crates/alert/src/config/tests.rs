@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::*;
 
-fn parse_and_collect_errors(text: &str) -> Vec<String> {
+fn collect_alertmanager_config_errors(text: &str) -> Vec<String> {
     Config::parse(text, Path::new("/etc/am")).unwrap_err().0
 }
 
@@ -101,7 +101,7 @@ fn secrets_are_masked_in_yaml_and_debug_output() {
 }
 
 #[test]
-fn masked_configuration_keeps_types_and_routes() {
+fn masking_alertmanager_config_secrets_keeps_value_types_and_routes() {
     let text = r#"
 global:
   http_config:
@@ -136,12 +136,12 @@ tracing: {headers: {C: {secrets: [canary]}}}
 }
 
 /// Builds a configuration with the given keys in `global` and in its only receiver.
-fn build_config_yaml(global: &str, receiver: &str) -> String {
+fn build_alertmanager_config_yaml(global: &str, receiver: &str) -> String {
     format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\nglobal: {{{global}}}\n")
 }
 
 fn parse_receiver_integration(global: &str, receiver: &str) -> Integration {
-    let config = Config::parse(&build_config_yaml(global, receiver), Path::new("/etc/am"));
+    let config = Config::parse(&build_alertmanager_config_yaml(global, receiver), Path::new("/etc/am"));
     config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
 }
 
@@ -172,12 +172,12 @@ fn yaml_null_replaces_a_config_default_with_the_zero_value() {
     assert!(
         matches!(parse_receiver_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
     );
-    let config = Config::parse(&build_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
+    let config = Config::parse(&build_alertmanager_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
     assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
 }
 
 #[test]
-fn null_key_inherits_the_same_value_as_an_absent_key() {
+fn null_alertmanager_setting_inherits_like_an_absent_one() {
     let global = "smtp_hello: h, smtp_tls_config: {ca_file: ca.pem}, smtp_force_implicit_tls: true";
     let keys = "from: null, hello: null, smarthost: null, require_tls: null, tls_config: null, force_implicit_tls: ~";
     assert_eq!(parse_email_config(global, keys), parse_email_config(global, ""));
@@ -195,7 +195,7 @@ fn null_key_inherits_the_same_value_as_an_absent_key() {
 }
 
 #[test]
-fn edge_cases_accepted_by_alertmanager_are_accepted() {
+fn unusual_receiver_configs_that_alertmanager_accepts_are_accepted() {
     for receiver in [
         "webhook_configs: [{url: 'HTTP://x'}]",
         "discord_configs: [{webhook_url: <secret>}]",
@@ -230,14 +230,14 @@ receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_i
 }
 
 #[test]
-fn an_invalid_inline_template_is_a_warning() {
+fn invalid_template_in_a_receiver_config_is_only_a_warning() {
     let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
-    let warnings = Config::parse(&build_config_yaml("", receiver), Path::new("")).unwrap().warnings;
+    let warnings = Config::parse(&build_alertmanager_config_yaml("", receiver), Path::new("")).unwrap().warnings;
     assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
 }
 
 #[test]
-fn teams_and_incidentio_adjust_the_global_http_config() {
+fn teams_and_incidentio_receivers_inherit_the_global_proxy_but_not_the_bearer_token() {
     let global = "http_config: {proxy_url: 'http://p', bearer_token: t}";
     let teams =
         parse_receiver_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
@@ -250,9 +250,9 @@ fn teams_and_incidentio_adjust_the_global_http_config() {
 }
 
 #[test]
-fn payloads_omit_keys_that_are_not_strings() {
+fn custom_webhook_payloads_omit_non_string_keys() {
     let mut root =
-        parse_yaml(&build_config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]"))
+        parse_yaml(&build_alertmanager_config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]"))
             .unwrap();
     let webhook =
         &mut get_or_insert_list(&mut get_or_insert_list(&mut root, "receivers")[0], "webhook_configs")[0];
@@ -264,7 +264,7 @@ fn payloads_omit_keys_that_are_not_strings() {
     let Service::Webhook(webhook) = &config.receivers["a"].integrations[0].service else {
         panic!("a webhook")
     };
-    assert_eq!(golang::to_json(&webhook.payload.as_ref().unwrap().0).unwrap(), r#"{"a":1}"#);
+    assert_eq!(golang::encode_go_value_as_json(&webhook.payload.as_ref().unwrap().0).unwrap(), r#"{"a":1}"#);
     assert_eq!(config.warnings, ["4:55: payload: the key !!bool `n` is omitted unless it is quoted"]);
 }
 
@@ -281,8 +281,8 @@ fn alerts_are_routed_to_their_receivers() {
 }
 
 #[test]
-fn errors_match_amtool_messages_and_include_a_position() {
-    let with_receiver = |receiver: &str| build_config_yaml("", receiver);
+fn alertmanager_config_errors_match_amtool_and_include_line_and_column() {
+    let with_receiver = |receiver: &str| build_alertmanager_config_yaml("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
         ("route: {receiver: a}", "1:19: undefined receiver \"a\" used in route"),
@@ -304,11 +304,11 @@ fn errors_match_amtool_messages_and_include_a_position() {
         (&with_receiver("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
         (&with_receiver("webhook_configs: [null]"), "4:21: missing webhook config"),
         (
-            &build_config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
+            &build_alertmanager_config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
             "4:23: no global PagerDuty URL set",
         ),
-        (&build_config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
-        (&build_config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
+        (&build_alertmanager_config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
+        (&build_alertmanager_config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
         (
             &with_receiver("email_configs: [{tls_config: {insecure: true}}]"),
             "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",
@@ -339,7 +339,7 @@ fn errors_match_amtool_messages_and_include_a_position() {
             "2:24: notification config name \"a\" is not unique",
         ),
     ] {
-        let errors = parse_and_collect_errors(text);
+        let errors = collect_alertmanager_config_errors(text);
         assert!(
             errors.iter().any(|error| error == expected),
             "{text}\n  expected {expected}\n  got {errors:?}"
@@ -348,7 +348,7 @@ fn errors_match_amtool_messages_and_include_a_position() {
 }
 
 #[test]
-fn config_fragments_are_merged_into_the_file() {
+fn alertmanager_config_fragments_are_merged_with_the_main_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("am.yml");
     let text = "global: {resolve_timeout: 1m}\nroute: {receiver: a, routes: [{receiver: a, matchers: [x=y]}]}\nreceivers: [{name: a}]\n";

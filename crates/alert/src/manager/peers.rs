@@ -33,8 +33,8 @@ pub struct PeerResponse {
     /// [`Standby::is_catching_up`]. Earlier Isobar versions do not send this field.
     #[serde(default)]
     pub is_catching_up: bool,
-    /// The names of the alerts whose rules the region has evaluated with data from all their
-    /// regions; see [`Standby::complete_here`]. Earlier Isobar versions do not send this field.
+    /// The names of the global alerts whose rules the region has evaluated with no source region
+    /// missing; see [`Standby::complete_here`]. Earlier Isobar versions do not send this field.
     #[serde(default)]
     pub complete_alerts: BTreeSet<String>,
 }

@@ -3,14 +3,14 @@
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::Discord;
 
 const RED: i64 = 0x99_2d22;
 const GREEN: i64 = 0x2e_cc71;
 
-pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_discord_request(discord: &Discord, context: &MessageContext<'_>) -> Result<Request, String> {
     let render_field = |key: &str, limit: usize| {
         let text = context
             .renderer
@@ -19,14 +19,14 @@ pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> 
         Ok::<String, String>(truncate_chars(&text, limit))
     };
 
-    let embed = json_object([
+    let embed = json_object_without_empty_values([
         ("title", render_field("title", 256)?.into()),
         ("description", render_field("message", 4096)?.into()),
         ("color", Value::Int(if context.data.notification_status() == "firing" { RED } else { GREEN })),
     ]);
-    let body = json_object([
+    let body = json_object_without_empty_values([
         ("content", render_field("content", 2000)?.into()),
-        ("embeds", Value::any_list(vec![embed])),
+        ("embeds", Value::new_untyped_list(vec![embed])),
         ("username", truncate_chars(&discord.username, 80).into()),
         ("avatar_url", discord.avatar_url.as_str().into()),
     ]);
@@ -37,14 +37,14 @@ pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> 
 
 /// Classifies a Discord response. With status 429, the body has the retry delay in fractional
 /// seconds.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
-    let decision = classify_by_status(response, &response.body_text());
+pub(super) fn classify_discord_response(response: &ServiceResponse) -> RetryDecision {
+    let decision = classify_delivery_by_http_status(response, &response.body_text());
     if response.status != 429 {
         return decision;
     }
     let json = response.body_json();
     let retry_after =
-        json.as_map_entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
+        json.as_map_entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::template_value_to_float);
     match (decision, retry_after) {
         (RetryDecision::Retry(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
             // The cast to `i64` saturates, so a huge `retry_after` cannot overflow.

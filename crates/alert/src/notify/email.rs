@@ -8,7 +8,7 @@ use lettre::message::header::{self, HeaderName, HeaderValue};
 use lettre::message::{Mailbox, Mailboxes, Message, MultiPart, SinglePart};
 
 use super::MessageContext;
-use crate::address::{EmailAddress, parse_addresses};
+use crate::address::{EmailAddress, parse_email_address_list};
 use crate::config::{Email, EmailThreading};
 
 /// An email, ready to be sent.
@@ -41,9 +41,9 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
             .map_err(|error| format!("execute {key} template: {error}"))
     };
     let render_addresses = |key: &str| -> Result<Vec<Mailbox>, String> {
-        let list = parse_addresses(&render_field(key)?)
+        let list = parse_email_address_list(&render_field(key)?)
             .map_err(|error| format!("parse '{key}' addresses: {error}"))?;
-        Ok(list.into_iter().map(to_mailbox).collect())
+        Ok(list.into_iter().map(email_address_to_mailbox).collect())
     };
 
     let from = render_addresses("from")?;
@@ -83,7 +83,7 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     headers.entry("Subject".into()).or_insert_with(|| r#"{{ template "email.default.subject" . }}"#.into());
     let mut from_header = None;
     for (name, template) in headers {
-        let quoted = golang::quote(&name);
+        let quoted = golang::quote_go_string(&name);
         let Some(value) =
             ok_or_record_error(&format!("{quoted} header"), context.renderer.render_text(&template))
         else {
@@ -119,7 +119,7 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     Ok(Mail { message, errors })
 }
 
-fn to_mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {
+fn email_address_to_mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {
     // The address was validated by `parse_addresses`, which accepts addresses that lettre's parser
     // rejects.
     Mailbox::new(Some(name).filter(|name| !name.is_empty()), Address::new_dangerous(local, domain))

@@ -36,7 +36,7 @@ pub(super) fn build_incidentio_request(
             ("", "truncatedAlerts", Value::Int((data.alerts.len() - alerts.len()) as i64)),
         ];
         if !metadata.is_empty() {
-            fields.push(("", "metadata", Value::any_map(metadata.clone())));
+            fields.push(("", "metadata", Value::new_untyped_map(metadata.clone())));
         }
         context.json_post_request(
             url.as_str(),

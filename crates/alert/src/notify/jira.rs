@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, json_object, truncate_chars};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, json_object_without_empty_values, truncate_chars};
 use crate::config::Jira;
 
 /// The sequence of Jira requests for one notification. Each response determines the next request.
@@ -51,7 +51,7 @@ pub(super) fn build_jira_request_sequence(
     let reopen = render_field("reopen_transition")?;
     let wont_fix = render_field("wont_fix_resolution")?;
     if !wont_fix.is_empty() {
-        jql.push_str(&format!("(resolution is EMPTY or resolution != {}) and ", golang::quote(&wont_fix)));
+        jql.push_str(&format!("(resolution is EMPTY or resolution != {}) and ", golang::quote_go_string(&wont_fix)));
     }
     if is_firing && !reopen.is_empty() && jira.reopen_minutes > 0 {
         let minutes = jira.reopen_minutes;
@@ -59,16 +59,16 @@ pub(super) fn build_jira_request_sequence(
     } else {
         jql.push_str("statusCategory != Done and ");
     }
-    let project_quoted = golang::quote(&project);
-    let label_quoted = golang::quote(&label);
+    let project_quoted = golang::quote_go_string(&project);
+    let label_quoted = golang::quote_go_string(&label);
     jql.push_str(&format!(
         "project={project_quoted} and labels={label_quoted} order by status ASC,resolutiondate DESC"
     ));
 
-    let search = json_object([
+    let search = json_object_without_empty_values([
         ("jql", jql.into()),
         ("maxResults", Value::Int(2)),
-        ("fields", Value::any_list(vec!["status".into()])),
+        ("fields", Value::new_untyped_list(vec!["status".into()])),
     ]);
     let search_url = match jira.is_cloud {
         true => format!("{}/search/jql", api_url.replace("/rest/api/2", "/rest/api/3")),
@@ -92,13 +92,13 @@ pub(super) fn build_jira_request_sequence(
     }
     labels.sort();
     let name_object =
-        |name: String| if name.is_empty() { Value::Nil } else { json_object([("name", name.into())]) };
+        |name: String| if name.is_empty() { Value::Nil } else { json_object_without_empty_values([("name", name.into())]) };
 
     let description = truncate_chars(&render("description", &jira.description.template)?, 32_767);
     let description = match api_url.ends_with("/3") && !description.trim().is_empty() {
         false => description.into(),
         // API v3 expects the description as a JSON document.
-        true => match golang::yaml::parse(&description).map(|node| node.to_value()) {
+        true => match golang::yaml::parse_yaml_document(&description).map(|node| node.to_value()) {
             Ok(document @ Value::Map(_)) => document,
             _ => return Err("description template: invalid JSON for API v3".into()),
         },
@@ -113,19 +113,19 @@ pub(super) fn build_jira_request_sequence(
         ("description", description, jira.description.enable_update),
     ];
     let standard_fields = [
-        ("project", json_object([("key", project.into())])),
+        ("project", json_object_without_empty_values([("key", project.into())])),
         ("issuetype", name_object(render_field("issue_type")?)),
         ("priority", name_object(render_field("priority")?)),
-        ("labels", Value::any_list(labels.into_iter().map(Value::from).collect())),
+        ("labels", Value::new_untyped_list(labels.into_iter().map(Value::from).collect())),
     ];
 
     let issue = |is_update: bool| {
         let text_fields = text_fields.iter().filter(|(.., update)| !is_update || *update);
         let issue_fields =
             standard_fields.iter().cloned().chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
-        let mut issue_fields = json_object(issue_fields).as_map_entries().cloned().unwrap_or_default();
+        let mut issue_fields = json_object_without_empty_values(issue_fields).as_map_entries().cloned().unwrap_or_default();
         issue_fields.extend(fields.clone());
-        json_object([("fields", Value::any_map(issue_fields))])
+        json_object_without_empty_values([("fields", Value::new_untyped_map(issue_fields))])
     };
 
     Ok(JiraExchange {
@@ -149,7 +149,7 @@ impl JiraExchange {
         let body = if method == "GET" {
             String::new()
         } else {
-            golang::to_json(body).map_err(RetryDecision::Failed)?
+            golang::encode_go_value_as_json(body).map_err(RetryDecision::Failed)?
         };
         let url = http_client::Secret::new(format!("{}/{path}", self.api_url));
         Ok(Request { method, url, body, ..self.create.clone() })
@@ -211,7 +211,7 @@ impl JiraExchange {
                         "can't find transition {transition} for issue {key}"
                     )));
                 };
-                let body = json_object([("transition", json_object([("id", text(&found, &["id"]).into())]))]);
+                let body = json_object_without_empty_values([("transition", json_object_without_empty_values([("id", text(&found, &["id"]).into())]))]);
                 self.build_jira_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
             }
             Step::Finished => Ok(None),

@@ -2,7 +2,7 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, json_object, truncate_chars};
+use super::{MessageContext, Request, json_object_without_empty_values, truncate_chars};
 use crate::config::{Mattermost, MattermostAttachment};
 
 /// The maximum length of a Mattermost text in characters.
@@ -37,18 +37,18 @@ fn render_mattermost_attachment(
 
     let mut fields = Vec::new();
     for field in &config.fields {
-        fields.push(json_object([
+        fields.push(json_object_without_empty_values([
             ("title", context.renderer.render_text(field.texts.get("title"))?.into()),
             ("value", context.renderer.render_text(field.texts.get("value"))?.into()),
             ("short", Value::Bool(field.short)),
         ]));
     }
 
-    pairs.push(("fields", if fields.is_empty() { Value::Nil } else { Value::any_list(fields) }));
-    Ok(json_object(pairs))
+    pairs.push(("fields", if fields.is_empty() { Value::Nil } else { Value::new_untyped_list(fields) }));
+    Ok(json_object_without_empty_values(pairs))
 }
 
-pub(super) fn build_request(
+pub(super) fn build_mattermost_request(
     mattermost: &Mattermost,
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
@@ -78,7 +78,7 @@ pub(super) fn build_request(
         let level = if matches!(level.as_str(), "urgent" | "important") { level } else { "standard".into() };
         // Turn off acknowledgements and persistent notifications at the priorities for which
         // Mattermost would reject them.
-        priority = json_object([
+        priority = json_object_without_empty_values([
             ("requested_ack", Value::Bool(*ack && level != "standard")),
             ("persistent_notifications", Value::Bool(*persistent && level == "urgent")),
             ("priority", level.into()),
@@ -86,15 +86,15 @@ pub(super) fn build_request(
     }
 
     let card = context.renderer.render_text(&mattermost.card)?;
-    let body = json_object([
+    let body = json_object_without_empty_values([
         ("text", truncate_chars(&message, MAX_TEXT_CHARS).into()),
         ("channel", render_field("channel")?),
         ("username", render_field("username")?),
         ("icon_url", render_field("icon_url")?),
         ("icon_emoji", render_field("icon_emoji")?),
         ("type", render_field("type")?),
-        ("attachments", Value::any_list(attachments)),
-        ("props", if card.is_empty() { Value::Nil } else { json_object([("card", card.into())]) }),
+        ("attachments", Value::new_untyped_list(attachments)),
+        ("props", if card.is_empty() { Value::Nil } else { json_object_without_empty_values([("card", card.into())]) }),
         ("priority", priority),
     ]);
 

@@ -142,13 +142,13 @@ impl MessageContext<'_> {
     }
 
     fn json_post_request(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
-        Ok(Request { body: golang::to_json(body)?, ..self.empty_post_request(url) })
+        Ok(Request { body: golang::encode_go_value_as_json(body)?, ..self.empty_post_request(url) })
     }
 }
 
 /// Builds the message that `integration` sends for a notification. Blocks to read secret files. The
 /// error describes the faulty setting or template.
-pub fn build_message(
+pub fn build_notification_message(
     integration: &Integration,
     data: &TemplateData<'_>,
     group_key: &str,
@@ -183,11 +183,11 @@ pub fn build_message(
     let single = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
     match &integration.service {
         Service::Webhook(webhook) => single(webhook::build_webhook_request(webhook, &context)),
-        Service::Slack(slack) => single(slack::build_request(slack, &context)),
-        Service::PagerDuty(pagerduty) => single(pagerduty::build_request(pagerduty, &context)),
+        Service::Slack(slack) => single(slack::build_slack_message_request(slack, &context)),
+        Service::PagerDuty(pagerduty) => single(pagerduty::build_pagerduty_event_request(pagerduty, &context)),
         Service::Teams(teams) => single(teams::build_teams_request(teams, &context)),
         Service::Telegram(telegram) => single(telegram::build_telegram_request(telegram, &context)),
-        Service::Discord(discord) => single(discord::build_request(discord, &context)),
+        Service::Discord(discord) => single(discord::build_discord_request(discord, &context)),
         Service::Opsgenie(opsgenie) => {
             opsgenie::build_opsgenie_requests(opsgenie, &context).map(Message::Http)
         }
@@ -199,8 +199,8 @@ pub fn build_message(
         Service::Webex(webex) => single(webex::build_webex_request(webex, &context)),
         Service::OldTeams(teams) => single(teams::build_legacy_teams_request(teams, &context)),
         Service::IncidentIo(incidentio) => single(incidentio::build_incidentio_request(incidentio, &context)),
-        Service::RocketChat(rocketchat) => single(rocketchat::build_request(rocketchat, &context)),
-        Service::Mattermost(mattermost) => single(mattermost::build_request(mattermost, &context)),
+        Service::RocketChat(rocketchat) => single(rocketchat::build_rocketchat_request(rocketchat, &context)),
+        Service::Mattermost(mattermost) => single(mattermost::build_mattermost_request(mattermost, &context)),
         Service::Wechat(wechat) => wechat::build_wechat_requests(wechat, &context)
             .map(|exchange| Message::Wechat(Box::new(exchange))),
         Service::Jira(jira) => jira::build_jira_request_sequence(jira, &context)
@@ -211,27 +211,27 @@ pub fn build_message(
 
 /// Decides from a service's response whether the delivery succeeded, should be retried or failed
 /// permanently.
-pub fn classify_response(service: &Service, response: &ServiceResponse) -> RetryDecision {
+pub fn classify_notification_response(service: &Service, response: &ServiceResponse) -> RetryDecision {
     match service {
-        Service::Slack(_) => slack::classify_response(response),
-        Service::PagerDuty(pagerduty) => pagerduty::classify_response(pagerduty, response),
-        Service::Telegram(_) => telegram::classify_response(response),
-        Service::Discord(_) => discord::classify_response(response),
-        Service::IncidentIo(_) => classify_by_status(response, &response.error_details()),
+        Service::Slack(_) => slack::classify_slack_response_for_retry(response),
+        Service::PagerDuty(pagerduty) => pagerduty::classify_pagerduty_response_for_retry(pagerduty, response),
+        Service::Telegram(_) => telegram::classify_telegram_response(response),
+        Service::Discord(_) => discord::classify_discord_response(response),
+        Service::IncidentIo(_) => classify_delivery_by_http_status(response, &response.error_details()),
         Service::Pushover(_) => pushover::classify_response(response),
-        Service::RocketChat(_) => rocketchat::classify_response(response),
+        Service::RocketChat(_) => rocketchat::classify_rocketchat_response(response),
         Service::Wechat(_) => wechat::classify_wechat_response(response),
         Service::Sns(_) => sns::classify_sns_response(response),
-        _ => classify_by_status(response, &response.body_text()),
+        _ => classify_delivery_by_http_status(response, &response.body_text()),
     }
 }
 
 /// Returns the ID of the message that the service accepted, or an empty string if the integration
 /// does not update messages.
-pub(crate) fn accepted_message_id(service: &Service, response: &ServiceResponse) -> String {
+pub(crate) fn accepted_notification_message_id(service: &Service, response: &ServiceResponse) -> String {
     match service {
         Service::Slack(slack) if slack.update_message => {
-            slack::accepted_message_id(response).unwrap_or_default()
+            slack::slack_message_id_from_response(response).unwrap_or_default()
         }
         _ => String::new(),
     }
@@ -281,16 +281,16 @@ fn json_to_value(json: serde_json::Value) -> Value {
             n.as_i64().map_or_else(|| Value::Float(n.as_f64().unwrap_or_default()), Value::Int)
         }
         Json::String(text) => text.into(),
-        Json::Array(items) => Value::any_list(items.into_iter().map(json_to_value).collect()),
+        Json::Array(items) => Value::new_untyped_list(items.into_iter().map(json_to_value).collect()),
         Json::Object(map) => {
-            Value::any_map(map.into_iter().map(|(key, value)| (key, json_to_value(value))).collect())
+            Value::new_untyped_map(map.into_iter().map(|(key, value)| (key, json_to_value(value))).collect())
         }
     }
 }
 
 /// Classifies a response by its status: 2xx is a success, 429 and 5xx are retried, and any other is
 /// a permanent failure.
-fn classify_by_status(response: &ServiceResponse, details: &str) -> RetryDecision {
+fn classify_delivery_by_http_status(response: &ServiceResponse, details: &str) -> RetryDecision {
     let colon = if details.is_empty() { "" } else { ": " };
     let error = format!("unexpected status code {}{colon}{details}", response.status);
     match response.status {
@@ -313,8 +313,8 @@ pub(crate) fn truncate_chars(text: &str, limit: usize) -> String {
 }
 
 /// Builds a JSON object from `pairs`, omitting empty strings and nil values.
-fn json_object<'a>(pairs: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
+fn json_object_without_empty_values<'a>(pairs: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
     let non_empty =
         pairs.into_iter().filter(|(_, value)| value.as_text() != Some("") && !matches!(value, Value::Nil));
-    Value::any_map(non_empty.map(|(name, value)| (name.to_owned(), value)).collect())
+    Value::new_untyped_map(non_empty.map(|(name, value)| (name.to_owned(), value)).collect())
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Request, json_object, truncate_chars};
+use super::{MessageContext, Request, json_object_without_empty_values, truncate_chars};
 use crate::config::Opsgenie;
 
 /// The maximum total length of an Opsgenie alert's details, in characters.
@@ -28,7 +28,7 @@ pub(super) fn build_opsgenie_requests(
     let mut requests = Vec::new();
     if context.data.notification_status() == "resolved" {
         requests
-            .push(context.json_post_request(alias_url("close"), &json_object([("source", source.into())]))?);
+            .push(context.json_post_request(alias_url("close"), &json_object_without_empty_values([("source", source.into())]))?);
     } else {
         let message = render_field("message", 130)?;
         let description = render_field("description", 15_000)?;
@@ -39,11 +39,11 @@ pub(super) fn build_opsgenie_requests(
             String::new()
         };
 
-        let body = json_object([
+        let body = json_object_without_empty_values([
             ("alias", context.group_key_hash.into()),
             ("message", message.as_str().into()),
             ("description", description.as_str().into()),
-            ("details", render_details(opsgenie, context, &render)?),
+            ("details", render_opsgenie_alert_details(opsgenie, context, &render)?),
             ("source", source.into()),
             ("responders", render_responders(opsgenie, &render)?),
             ("tags", split_comma_separated(&render(opsgenie.texts.get("tags"))?, 20, 50)),
@@ -57,7 +57,7 @@ pub(super) fn build_opsgenie_requests(
         if opsgenie.update_alerts {
             for (part, value) in [("message", message), ("description", description)] {
                 let request =
-                    context.json_post_request(alias_url(part), &json_object([(part, value.into())]))?;
+                    context.json_post_request(alias_url(part), &json_object_without_empty_values([(part, value.into())]))?;
                 requests.push(Request { method: "PUT", ..request });
             }
         }
@@ -72,7 +72,7 @@ pub(super) fn build_opsgenie_requests(
 
 /// Renders the details of an Opsgenie alert: the common labels and the configured details. If their
 /// total length exceeds the limit, long names and values are truncated.
-fn render_details(
+fn render_opsgenie_alert_details(
     opsgenie: &Opsgenie,
     context: &MessageContext<'_>,
     render: &dyn Fn(&str) -> Result<String, String>,
@@ -100,7 +100,7 @@ fn render_details(
             .collect();
     }
 
-    Ok(Value::any_map(details.into_iter().map(|(name, value)| (name, value.into())).collect()))
+    Ok(Value::new_untyped_map(details.into_iter().map(|(name, value)| (name, value.into())).collect()))
 }
 
 fn render_responders(
@@ -123,7 +123,7 @@ fn render_responders(
         if kind == "teams" {
             let teams = name.split(',').filter(|team| !team.is_empty());
             responders
-                .extend(teams.map(|team| json_object([("name", team.into()), ("type", "team".into())])));
+                .extend(teams.map(|team| json_object_without_empty_values([("name", team.into()), ("type", "team".into())])));
         } else {
             let pairs = [
                 ("id", id.into()),
@@ -131,10 +131,10 @@ fn render_responders(
                 ("username", username.into()),
                 ("type", kind.into()),
             ];
-            responders.push(json_object(pairs));
+            responders.push(json_object_without_empty_values(pairs));
         }
     }
-    Ok(if responders.is_empty() { Value::Nil } else { Value::any_list(responders) })
+    Ok(if responders.is_empty() { Value::Nil } else { Value::new_untyped_list(responders) })
 }
 
 /// Splits comma-separated `text` into a list of at most `max_items` items of at most `max_chars`
@@ -142,5 +142,5 @@ fn render_responders(
 fn split_comma_separated(text: &str, max_items: usize, max_chars: usize) -> Value {
     let words = text.trim().split(',').filter(|word| !word.is_empty()).take(max_items);
     let words: Vec<Value> = words.map(|word| truncate_chars(word, max_chars).into()).collect();
-    if words.is_empty() { Value::Nil } else { Value::any_list(words) }
+    if words.is_empty() { Value::Nil } else { Value::new_untyped_list(words) }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value as Json, json};
 
 use super::tests::{
-    NOW, alert_with_summary, build_receiver_message, build_single_request, char_count, mock_response,
+    NOW, alert_with_summary, build_receiver_message, build_single_notification_request, char_count, mock_notification_service_response,
     oversized_alerts,
 };
 use super::*;
@@ -17,13 +17,13 @@ fn decode_form(request: &Request) -> Vec<(String, String)> {
     request.body.split('&').map(decode_pair).collect()
 }
 
-fn form_value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
+fn form_field_value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
     pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
 }
 
 /// Sends all requests of a notification to the mock `service`. Returns the outcome and the
 /// requests.
-fn send_to_mock_service(
+fn send_notification_to_mock_service(
     receiver: &str,
     alerts: &[Alert],
     service: impl Fn(&Request) -> ServiceResponse,
@@ -40,7 +40,7 @@ fn send_to_mock_service(
         };
         requests.push(format!("{} {} {}", request.method, request.url.expose(), request.body));
         let service_response = service(&request);
-        match classify_response(&kind, &service_response) {
+        match classify_notification_response(&kind, &service_response) {
             RetryDecision::Done => response = Some(service_response),
             other => return (other, requests),
         }
@@ -57,18 +57,18 @@ fn pushover_form_respects_length_limits() {
         assert!(!requests[0].url.expose().contains('?'), "no URL contains a secret");
 
         let pairs = decode_form(&requests[0]);
-        let count = |name: &str| form_value(&pairs, name).chars().count();
+        let count = |name: &str| form_field_value(&pairs, name).chars().count();
         assert!((1..=1024).contains(&count("message")) && count("title") <= 250 && count("url") <= 512);
         assert_eq!(
-            (form_value(&pairs, "priority"), form_value(&pairs, "retry"), form_value(&pairs, "expire")),
+            (form_field_value(&pairs, "priority"), form_field_value(&pairs, "retry"), form_field_value(&pairs, "expire")),
             ("2", "30", "10800")
         );
-        assert_eq!(form_value(&pairs, "user"), "u");
+        assert_eq!(form_field_value(&pairs, "user"), "u");
 
         // Truncated HTML would be shown literally, so a long message is sent as plain text.
         let html = if alerts.len() == 1 { "1" } else { "" };
         assert_eq!(
-            (form_value(&pairs, "html"), form_value(&pairs, "message").contains("&lt;")),
+            (form_field_value(&pairs, "html"), form_field_value(&pairs, "message").contains("&lt;")),
             (html, html == "1")
         );
     }
@@ -77,12 +77,12 @@ fn pushover_form_respects_length_limits() {
 /// Mocks Pushover's messages API for an application that is within its monthly quota.
 fn mock_pushover(request: &Request) -> ServiceResponse {
     let pairs = decode_form(request);
-    let count = |name: &str| form_value(&pairs, name).chars().count();
-    let number = |name: &str| form_value(&pairs, name).parse::<i64>().ok();
+    let count = |name: &str| form_field_value(&pairs, name).chars().count();
+    let number = |name: &str| form_field_value(&pairs, name).parse::<i64>().ok();
     let is_key =
-        |name: &str| count(name) == 30 && form_value(&pairs, name).chars().all(char::is_alphanumeric);
-    let is_emergency = form_value(&pairs, "priority") == "2";
-    let is_flag = |name: &str| ["", "1"].contains(&form_value(&pairs, name));
+        |name: &str| count(name) == 30 && form_field_value(&pairs, name).chars().all(char::is_alphanumeric);
+    let is_emergency = form_field_value(&pairs, "priority") == "2";
+    let is_flag = |name: &str| ["", "1"].contains(&form_field_value(&pairs, name));
 
     let errors: Vec<&str> = [
         (is_key("token"), "application token is invalid"),
@@ -91,7 +91,7 @@ fn mock_pushover(request: &Request) -> ServiceResponse {
         (count("message") <= 1024, "message is too long"),
         (count("title") <= 250, "title is too long"),
         (count("url") <= 512 && count("url_title") <= 100, "url is too long"),
-        (["", "-2", "-1", "0", "1", "2"].contains(&form_value(&pairs, "priority")), "priority is invalid"),
+        (["", "-2", "-1", "0", "1", "2"].contains(&form_field_value(&pairs, "priority")), "priority is invalid"),
         (!is_emergency || number("retry").is_some_and(|s| s >= 30), "retry must be at least 30 seconds"),
         (
             !is_emergency || number("expire").is_some_and(|s| (1..=10_800).contains(&s)),
@@ -108,9 +108,9 @@ fn mock_pushover(request: &Request) -> ServiceResponse {
     .collect();
 
     match errors.as_slice() {
-        [] if is_emergency => mock_response(200, r#"{"status":1,"request":"r","receipt":"e"}"#),
-        [] => mock_response(200, r#"{"status":1,"request":"r"}"#),
-        errors => mock_response(400, &json!({"status": 0, "request": "r", "errors": errors}).to_string()),
+        [] if is_emergency => mock_notification_service_response(200, r#"{"status":1,"request":"r","receipt":"e"}"#),
+        [] => mock_notification_service_response(200, r#"{"status":1,"request":"r"}"#),
+        errors => mock_notification_service_response(400, &json!({"status": 0, "request": "r", "errors": errors}).to_string()),
     }
 }
 
@@ -135,7 +135,7 @@ fn pushover_requests_satisfy_the_api_constraints() {
             oversized_alerts(),
         ] {
             assert_eq!(
-                send_to_mock_service(&receiver, &alerts, mock_pushover).0,
+                send_notification_to_mock_service(&receiver, &alerts, mock_pushover).0,
                 RetryDecision::Done,
                 "{extras}"
             );
@@ -144,7 +144,7 @@ fn pushover_requests_satisfy_the_api_constraints() {
 
     let is_emergency = |alerts: &[Alert]| {
         let (_, requests) =
-            send_to_mock_service(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
+            send_notification_to_mock_service(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
         requests[0].contains("priority=2")
     };
     assert!(
@@ -154,7 +154,7 @@ fn pushover_requests_satisfy_the_api_constraints() {
     );
 
     let decision_for = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
-        send_to_mock_service(receiver, &[alert_with_summary("a", i64::MAX)], service).0
+        send_notification_to_mock_service(receiver, &[alert_with_summary("a", i64::MAX)], service).0
     };
     let decision =
         decision_for("pushover_configs: [{user_key: u, token: t, priority: high}]", &mock_pushover);
@@ -168,16 +168,16 @@ fn pushover_requests_satisfy_the_api_constraints() {
     let retry_after =
         |after, error: &str| RetryDecision::Retry(Some(after), format!("unexpected status code {error}"));
     assert_eq!(
-        decision_for(&receiver, &|_| mock_response(429, quota_exceeded)),
+        decision_for(&receiver, &|_| mock_notification_service_response(429, quota_exceeded)),
         retry_after(60_000, "429: application has reached its limit")
     );
-    assert_eq!(decision_for(&receiver, &|_| mock_response(502, "<html>")), retry_after(5_000, "502"));
+    assert_eq!(decision_for(&receiver, &|_| mock_notification_service_response(502, "<html>")), retry_after(5_000, "502"));
 }
 
 #[test]
 fn victorops_and_chat_payloads_have_the_expected_json() {
     let alerts = [alert_with_summary("a", i64::MAX)];
-    let (_, request, json) = build_single_request(
+    let (_, request, json) = build_single_notification_request(
         "victorops_configs: [{api_key: k, routing_key: team, message_type: loud, custom_fields: {x: '{{ .Status }}'}}]",
         &alerts,
     );
@@ -186,12 +186,12 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
 
     let webex = "webex_configs: [{room_id: r, http_config: {authorization: {credentials: x}}}]";
     for alerts in [alerts.to_vec(), oversized_alerts()] {
-        let (.., json) = build_single_request(webex, &alerts);
+        let (.., json) = build_single_notification_request(webex, &alerts);
         assert!(json["markdown"].as_str().unwrap().len() <= 7439 && json["roomId"] == "r");
         let (_, request, json) =
-            build_single_request("msteams_configs: [{webhook_url: 'http://t'}]", &alerts);
+            build_single_notification_request("msteams_configs: [{webhook_url: 'http://t'}]", &alerts);
         assert!(request.body.len() <= 28_000 && json["@type"] == "MessageCard", "{}", request.body.len());
-        let (.., json) = build_single_request(
+        let (.., json) = build_single_notification_request(
             "mattermost_configs: [{webhook_url: 'http://m', channel: c, priority: {priority: urgent, requested_ack: true}}]",
             &alerts,
         );
@@ -202,7 +202,7 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
         );
     }
 
-    let (service, request, json) = build_single_request(
+    let (service, request, json) = build_single_notification_request(
         "rocketchat_configs: [{token: t, token_id: u, channel: '#x', api_url: 'http://r/'}]",
         &alerts,
     );
@@ -210,9 +210,9 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
     assert_eq!(request.headers, [("x-auth-token", Secret::new("t")), ("x-user-id", Secret::new("u"))]);
     assert_eq!((&json["channel"], &json["attachments"][0]["color"]), (&json!("#x"), &json!("red")));
 
-    assert_eq!(classify_response(&service, &mock_response(200, r#"{"success":true}"#)), RetryDecision::Done);
+    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(200, r#"{"success":true}"#)), RetryDecision::Done);
     let rejected =
-        classify_response(&service, &mock_response(200, r#"{"success":false,"error":"error-not-allowed"}"#));
+        classify_notification_response(&service, &mock_notification_service_response(200, r#"{"success":false,"error":"error-not-allowed"}"#));
     assert_eq!(rejected, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
 }
 
@@ -220,24 +220,24 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
 fn oversized_incidentio_event_is_reduced_to_one_alert() {
     let receiver = "incidentio_configs: [{url: 'http://i', alert_source_token: t}]";
     let many_alerts: Vec<Alert> = (0..200).flat_map(|_| oversized_alerts().into_iter().take(1)).collect();
-    let (service, request, json) = build_single_request(receiver, &many_alerts);
+    let (service, request, json) = build_single_notification_request(receiver, &many_alerts);
     assert!(request.body.len() <= 512 << 10);
     assert_eq!((json["alerts"].as_array().map(Vec::len), &json["truncatedAlerts"]), (Some(1), &json!(199)));
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer t"))]);
-    let rejected = classify_response(&service, &mock_response(401, r#"{"message":"no","errors":["a","b"]}"#));
+    let rejected = classify_notification_response(&service, &mock_notification_service_response(401, r#"{"message":"no","errors":["a","b"]}"#));
     assert_eq!(rejected, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
 }
 
 #[test]
-fn wechat_requests_a_token_first() {
+fn wechat_notification_requests_an_access_token_first() {
     let receiver =
         "wechat_configs: [{api_secret: s, corp_id: c, to_user: '@all', agent_id: '1', api_url: 'http://w/'}]";
     let service = |request: &Request| match request.method {
-        "GET" => mock_response(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
-        _ => mock_response(200, r#"{"errcode":0,"errmsg":"ok"}"#),
+        "GET" => mock_notification_service_response(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
+        _ => mock_notification_service_response(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
 
-    let (decision, requests) = send_to_mock_service(receiver, &oversized_alerts(), service);
+    let (decision, requests) = send_notification_to_mock_service(receiver, &oversized_alerts(), service);
     assert_eq!(
         (decision, requests[0].as_str()),
         (RetryDecision::Done, "GET http://w/gettoken?corpid=c&corpsecret=s ")
@@ -248,8 +248,8 @@ fn wechat_requests_a_token_first() {
     let json: Json = serde_json::from_str(&format!("{{{body}")).unwrap();
     assert!(json["text"]["content"].as_str().unwrap().len() <= 2048 && json["touser"] == "@all");
 
-    let (decision, _) = send_to_mock_service(receiver, &oversized_alerts(), |_| {
-        mock_response(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#)
+    let (decision, _) = send_notification_to_mock_service(receiver, &oversized_alerts(), |_| {
+        mock_notification_service_response(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#)
     });
     assert_eq!(decision, RetryDecision::Failed("40001: invalid credential".into()));
 }
@@ -260,17 +260,17 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     let service = |search_result: &'static str| {
         move |request: &Request| match (request.method, request.url.expose().ends_with("/transitions")) {
             ("GET", _) => {
-                mock_response(200, r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#)
+                mock_notification_service_response(200, r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#)
             }
-            ("PUT", _) | (_, true) => mock_response(204, ""),
-            _ if request.url.expose().ends_with("/search") => mock_response(200, search_result),
-            _ => mock_response(201, r#"{"key":"OPS-1"}"#),
+            ("PUT", _) | (_, true) => mock_notification_service_response(204, ""),
+            _ if request.url.expose().ends_with("/search") => mock_notification_service_response(200, search_result),
+            _ => mock_notification_service_response(201, r#"{"key":"OPS-1"}"#),
         }
     };
 
     let firing = [alert_with_summary("a", i64::MAX)];
     let resolved = [alert_with_summary("a", NOW - 1)];
-    let (decision, requests) = send_to_mock_service(receiver, &firing, service(r#"{"issues":[]}"#));
+    let (decision, requests) = send_notification_to_mock_service(receiver, &firing, service(r#"{"issues":[]}"#));
     assert_eq!((decision, requests.len()), (RetryDecision::Done, 2));
     assert!(
         requests[0].contains(r"resolutiondate \u003e= -60m")
@@ -283,7 +283,7 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     );
 
     let open = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"new"}}}}]}"#;
-    let (decision, requests) = send_to_mock_service(receiver, &resolved, service(open));
+    let (decision, requests) = send_notification_to_mock_service(receiver, &resolved, service(open));
     assert_eq!(decision, RetryDecision::Done);
     assert!(
         requests[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {")
@@ -292,8 +292,8 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     assert_eq!(requests[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
 
     let closed = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"done"}}}}]}"#;
-    assert!(send_to_mock_service(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
-    assert_eq!(send_to_mock_service(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
+    assert!(send_notification_to_mock_service(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
+    assert_eq!(send_notification_to_mock_service(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
 }
 
 #[test]
@@ -313,14 +313,14 @@ fn sns_request_is_a_form_encoded_publish_action() {
         ("Subject", "[FIRING:1] HighLoad (a critical)"),
         ("MessageAttributes.entry.1.Value.StringValue", "b"),
     ] {
-        assert_eq!(form_value(&pairs, name), expected, "{name}");
+        assert_eq!(form_field_value(&pairs, name), expected, "{name}");
     }
-    assert!(!form_value(&pairs, "MessageDeduplicationId").is_empty());
+    assert!(!form_field_value(&pairs, "MessageDeduplicationId").is_empty());
     assert_eq!(message.next_notification_request(None), Ok(None));
 
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
     let rejected = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
-    assert_eq!(classify_response(&service, &mock_response(404, error)), rejected);
+    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(404, error)), rejected);
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn sns_truncates_an_sms_at_1600_bytes() {
         let message = build_receiver_message(&receiver, &[alert_with_summary("a", i64::MAX)]).1;
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
         let pairs = decode_form(&requests[0]);
-        assert_eq!(form_value(&pairs, "Message"), expected);
-        assert_eq!(form_value(&pairs, "MessageAttributes.entry.1.Name"), "truncated");
+        assert_eq!(form_field_value(&pairs, "Message"), expected);
+        assert_eq!(form_field_value(&pairs, "MessageAttributes.entry.1.Name"), "truncated");
     }
 }

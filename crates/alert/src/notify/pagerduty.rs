@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::{PagerDuty, TemplateFields};
 
@@ -19,7 +19,7 @@ const V1_URL: &str = "https://events.pagerduty.com/generic/2010-04-15/create_eve
 /// The severities that PagerDuty accepts.
 const SEVERITIES: [&str; 4] = ["critical", "error", "warning", "info"];
 
-pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_pagerduty_event_request(pagerduty: &PagerDuty, context: &MessageContext<'_>) -> Result<Request, String> {
     let render_field = |key: &str| {
         context
             .renderer
@@ -57,7 +57,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
     let build_event = |details: Value| -> Result<Value, String> {
         if pagerduty.is_v1 {
             let client = |key: &str| if action == "trigger" { render_field(key) } else { Ok(String::new()) };
-            return Ok(json_object([
+            return Ok(json_object_without_empty_values([
                 ("service_key", key.as_str().into()),
                 ("event_type", action.into()),
                 ("incident_key", context.group_key_hash.into()),
@@ -75,7 +75,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
             _ => "error".to_owned(),
         };
         let source = render_field("source")?;
-        let payload = json_object([
+        let payload = json_object_without_empty_values([
             ("summary", summary.as_str().into()),
             ("source", if source.is_empty() { "isobar" } else { &source }.into()),
             ("severity", severity.into()),
@@ -85,7 +85,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
             ("custom_details", details),
         ]);
 
-        Ok(json_object([
+        Ok(json_object_without_empty_values([
             ("routing_key", key.as_str().into()),
             ("event_action", action.into()),
             ("dedup_key", context.group_key_hash.into()),
@@ -104,7 +104,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
     };
 
     let url = if pagerduty.is_v1 { V1_URL } else { &pagerduty.url };
-    let request = context.json_post_request(url, &build_event(Value::any_map(details))?)?;
+    let request = context.json_post_request(url, &build_event(Value::new_untyped_map(details))?)?;
     if request.body.len() <= MAX_EVENT_BYTES {
         return Ok(request);
     }
@@ -112,7 +112,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
     let size = request.body.len();
     let note =
         format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT_BYTES}");
-    context.json_post_request(url, &build_event(json_object([("error", note.into())]))?)
+    context.json_post_request(url, &build_event(json_object_without_empty_values([("error", note.into())]))?)
 }
 
 /// Renders a list of images or links, omitting those whose `required_key` is empty.
@@ -129,15 +129,15 @@ fn render_pagerduty_images_or_links(
             pairs.push((*key, Value::from(context.renderer.render_text(templates.get(key))?)));
         }
         if pairs.iter().any(|(key, value)| *key == required_key && value.as_text() != Some("")) {
-            items.push(json_object(pairs));
+            items.push(json_object_without_empty_values(pairs));
         }
     }
-    Ok(if items.is_empty() { Value::Nil } else { Value::any_list(items) })
+    Ok(if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) })
 }
 
 /// Classifies a PagerDuty response. The body of a 400 explains why the event is invalid, and API v1
 /// signals rate limiting with 403.
-pub(super) fn classify_response(pagerduty: &PagerDuty, response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_pagerduty_response_for_retry(pagerduty: &PagerDuty, response: &ServiceResponse) -> RetryDecision {
     let mut details = String::new();
     if response.status == 400 {
         let json = response.body_json();
@@ -154,5 +154,5 @@ pub(super) fn classify_response(pagerduty: &PagerDuty, response: &ServiceRespons
     if pagerduty.is_v1 && response.status == 403 {
         return RetryDecision::Retry(None, "unexpected status code 403: too many events".into());
     }
-    classify_by_status(response, &details)
+    classify_delivery_by_http_status(response, &details)
 }

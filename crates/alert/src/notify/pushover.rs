@@ -2,7 +2,7 @@
 
 use super::telegram::html_to_plain_text;
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, form, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form, truncate_chars,
 };
 use crate::config::Pushover;
 
@@ -71,7 +71,7 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
 /// least 5 s after a server error. Status 429 means that the monthly quota is exhausted, which does
 /// not change soon.
 pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
-    match classify_by_status(response, &response.error_details()) {
+    match classify_delivery_by_http_status(response, &response.error_details()) {
         RetryDecision::Retry(retry_after_ms, error) => RetryDecision::Retry(
             retry_after_ms.or(Some(if response.status == 429 { 60_000 } else { 5_000 })),
             error,

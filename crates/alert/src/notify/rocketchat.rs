@@ -4,11 +4,11 @@ use golang::Value;
 use http_client::Secret;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::RocketChat;
 
-pub(super) fn build_request(
+pub(super) fn build_rocketchat_request(
     rocketchat: &RocketChat,
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
@@ -24,7 +24,7 @@ pub(super) fn build_request(
             ("value", render(field.texts.get("value"))?.into()),
             ("short", Value::Bool(field.short)),
         ];
-        fields.push(json_object(pairs));
+        fields.push(json_object_without_empty_values(pairs));
     }
 
     let mut actions = Vec::new();
@@ -33,12 +33,12 @@ pub(super) fn build_request(
         for key in ["text", "url", "msg"] {
             pairs.push((key, render(action.0.get(key))?.into()));
         }
-        actions.push(json_object(pairs));
+        actions.push(json_object_without_empty_values(pairs));
     }
 
-    let list_or_nil = |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::any_list(items) };
+    let list_or_nil = |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) };
     let title = render(rocketchat.texts.get("title")).map_err(|error| format!("title: {error}"))?;
-    let attachment = json_object([
+    let attachment = json_object_without_empty_values([
         ("title", truncate_chars(&title, 1024).into()),
         ("title_link", render_field("title_link")?),
         ("text", render_field("text")?),
@@ -49,12 +49,12 @@ pub(super) fn build_request(
         ("actions", list_or_nil(actions)),
     ]);
 
-    let body = json_object([
+    let body = json_object_without_empty_values([
         ("channel", render_field("channel")?),
         ("text", render_field("message_text")?),
         ("emoji", render_field("emoji")?),
         ("avatar", render_field("icon_url")?),
-        ("attachments", Value::any_list(vec![attachment])),
+        ("attachments", Value::new_untyped_list(vec![attachment])),
     ]);
 
     let url = format!("{}/api/v1/chat.postMessage", rocketchat.url.trim_end_matches('/'));
@@ -68,10 +68,10 @@ pub(super) fn build_request(
 
 /// Classifies a Rocket.Chat response. Rocket.Chat may return status 200 even if it rejects the
 /// message.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_rocketchat_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
     let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
-    match (classify_by_status(response, &response.body_text()), field("success")) {
+    match (classify_delivery_by_http_status(response, &response.body_text()), field("success")) {
         (RetryDecision::Done, Some(Value::Bool(true))) => RetryDecision::Done,
         (RetryDecision::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();

@@ -7,7 +7,7 @@ use golang::{Mode, Value};
 use http_client::Secret;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::{Slack, TemplateFields};
 use crate::template_data::TemplateData;
@@ -115,7 +115,7 @@ fn select_slack_escaping_mode(data: &TemplateData<'_>) -> Mode {
     }
 }
 
-fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
+fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
     let mut pairs = vec![(
         "title",
         truncate_chars(&renderer.render_field(&slack.texts, "title", true), MAX_TITLE_CHARS).into(),
@@ -137,7 +137,7 @@ fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
     for field in &slack.fields {
         let [title, value] =
             ["title", "value"].map(|key| (key, renderer.render_field(&field.texts, key, true).into()));
-        fields.push(json_object([title, value, ("short", Value::Bool(field.short))]));
+        fields.push(json_object_without_empty_values([title, value, ("short", Value::Bool(field.short))]));
     }
 
     let mut actions = Vec::new();
@@ -147,10 +147,10 @@ fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
         if let Some(confirm) = &action.confirm {
             pairs.push((
                 "confirm",
-                json_object(renderer.render_fields(confirm, &["title", "text", "ok_text", "dismiss_text"])),
+                json_object_without_empty_values(renderer.render_fields(confirm, &["title", "text", "ok_text", "dismiss_text"])),
             ));
         }
-        actions.push(json_object(pairs));
+        actions.push(json_object_without_empty_values(pairs));
     }
 
     let markup_fields: Vec<&str> = match slack.mrkdwn_in.as_slice() {
@@ -159,20 +159,20 @@ fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
     };
     let markup_fields = markup_fields.into_iter().map(Value::from).collect();
     for (key, items) in [("fields", fields), ("actions", actions), ("mrkdwn_in", markup_fields)] {
-        pairs.push((key, Value::any_list(items)));
+        pairs.push((key, Value::new_untyped_list(items)));
     }
 
     // Empty fields are omitted, except for those that Alertmanager always sends.
     pairs.retain(|(key, value)| {
         value.is_truthy() || ["text", "fallback", "callback_id", "footer"].contains(key)
     });
-    Value::any_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+    Value::new_untyped_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_slack_message_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
     let mut renderer =
         FieldRenderer { context, markup_mode: select_slack_escaping_mode(context.data), has_failed: false };
-    let mut pairs = vec![("attachments", Value::any_list(vec![render_attachment(slack, &mut renderer)]))];
+    let mut pairs = vec![("attachments", Value::new_untyped_list(vec![render_slack_attachment(slack, &mut renderer)]))];
     pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
     pairs.push((
         "text",
@@ -187,7 +187,7 @@ pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Resu
     if let Some((channel, timestamp)) = previous_message {
         pairs.extend([("channel", channel.into()), ("ts", timestamp.into())]);
     }
-    let body = json_object(pairs);
+    let body = json_object_without_empty_values(pairs);
 
     let mut url = slack.url.load().map_err(|error| format!("api_url_file: {error}"))?;
     if previous_message.is_some() {
@@ -204,8 +204,8 @@ pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Resu
 
 /// Classifies a Slack response. Slack also returns 200 when it rejects a message: success is `ok`
 /// from a webhook, and `"ok": true` from the API.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
-    match classify_by_status(response, &response.body_text()) {
+pub(super) fn classify_slack_response_for_retry(response: &ServiceResponse) -> RetryDecision {
+    match classify_delivery_by_http_status(response, &response.body_text()) {
         RetryDecision::Done => {}
         other => return other,
     }
@@ -231,7 +231,7 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
 }
 
 /// Returns the ID of an accepted Slack message: its channel and timestamp.
-pub(super) fn accepted_message_id(response: &ServiceResponse) -> Option<String> {
+pub(super) fn slack_message_id_from_response(response: &ServiceResponse) -> Option<String> {
     let json = response.body_json();
     let text = |name: &str| json.as_map_entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
     Some(format!("{} {}", text("channel")?, text("ts")?))
@@ -242,7 +242,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::notify::tests::{alert_with_summary, build_single_request};
+    use crate::notify::tests::{alert_with_summary, build_single_notification_request};
 
     #[test]
     fn escaping_keeps_links_but_disables_channel_mentions() {
@@ -258,10 +258,10 @@ mod tests {
         }
     }
 
-    fn render_message(settings: serde_json::Value) -> serde_json::Value {
+    fn render_slack_message_json(settings: serde_json::Value) -> serde_json::Value {
         let mut config = settings;
         config["api_url"] = "http://s/".into();
-        build_single_request(
+        build_single_notification_request(
             &format!("slack_configs: [{config}]"),
             &[alert_with_summary("<!channel>", i64::MAX)],
         )
@@ -279,12 +279,12 @@ mod tests {
             (r#"{{ urlUnescape "%3C!here> %EF%B7%90!here>" }}"#, "&lt;!here> \u{fffd}!here>"),
         ] {
             assert_eq!(
-                render_message(json!({"text": template}))["attachments"][0]["text"],
+                render_slack_message_json(json!({"text": template}))["attachments"][0]["text"],
                 expected,
                 "{template}"
             );
         }
-        let linked = render_message(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
+        let linked = render_slack_message_json(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
         assert_eq!(linked["attachments"][0]["title_link"], "http://x/<!channel>");
     }
 
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn template_error_stops_rendering_but_the_slack_message_is_sent() {
-        let sent = render_message(
+        let sent = render_slack_message_json(
             json!({"title": "t", "title_link": "", "text": "before {{ .Nope }} after", "channel": "c"}),
         );
         let attachment = json!({

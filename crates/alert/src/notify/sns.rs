@@ -2,7 +2,7 @@
 //! endpoint if it has no URL.
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, form, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form, truncate_chars,
 };
 use crate::config::Sns;
 
@@ -70,5 +70,5 @@ pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Resu
 pub(super) fn classify_sns_response(response: &ServiceResponse) -> RetryDecision {
     let text = String::from_utf8_lossy(&response.body).into_owned();
     let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
-    classify_by_status(response, message.map_or("", |(message, _)| message))
+    classify_delivery_by_http_status(response, message.map_or("", |(message, _)| message))
 }

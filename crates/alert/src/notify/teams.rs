@@ -3,7 +3,7 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, json_object, truncate_chars};
+use super::{MessageContext, Request, json_object_without_empty_values, truncate_chars};
 use crate::config::{LegacyTeams, Teams};
 
 /// The maximum size of a request body in bytes: the limit of Teams, minus a margin for overhead.
@@ -19,7 +19,7 @@ pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
 
     loop {
-        let heading = json_object([
+        let heading = json_object_without_empty_values([
             ("type", "TextBlock".into()),
             ("text", title.as_str().into()),
             ("weight", "Bolder".into()),
@@ -28,25 +28,25 @@ pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -
             ("style", "heading".into()),
             ("color", color.into()),
         ]);
-        let text_block = json_object([
+        let text_block = json_object_without_empty_values([
             ("type", "TextBlock".into()),
             ("text", text.as_str().into()),
             ("wrap", Value::Bool(true)),
         ]);
 
-        let card = json_object([
+        let card = json_object_without_empty_values([
             ("$schema", "http://adaptivecards.io/schemas/adaptive-card.json".into()),
             ("type", "AdaptiveCard".into()),
             ("version", "1.2".into()),
-            ("body", Value::any_list(vec![heading, text_block])),
-            ("msteams", json_object([("width", "full".into())])),
+            ("body", Value::new_untyped_list(vec![heading, text_block])),
+            ("msteams", json_object_without_empty_values([("width", "full".into())])),
         ]);
-        let attachment = json_object([
+        let attachment = json_object_without_empty_values([
             ("contentType", "application/vnd.microsoft.card.adaptive".into()),
             ("content", card),
         ]);
         let body =
-            json_object([("type", "message".into()), ("attachments", Value::any_list(vec![attachment]))]);
+            json_object_without_empty_values([("type", "message".into()), ("attachments", Value::new_untyped_list(vec![attachment]))]);
 
         let request = context.json_post_request(url.as_str(), &body)?;
         let excess_bytes = request.body.len().saturating_sub(MAX_MESSAGE_BYTES);
@@ -76,7 +76,7 @@ pub(super) fn build_legacy_teams_request(
 
     let mut max_text_chars = MAX_MESSAGE_BYTES;
     loop {
-        let card = json_object([
+        let card = json_object_without_empty_values([
             ("@context", "http://schema.org/extensions".into()),
             ("@type", "MessageCard".into()),
             ("type", "MessageCard".into()),

@@ -3,7 +3,7 @@
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::Telegram;
 
@@ -37,7 +37,7 @@ pub(super) fn build_telegram_request(
     let chat = telegram.chat_id.load().map_err(|error| format!("chat_id_file: {error}"))?;
     let chat_id: i64 = chat.parse().map_err(|_| "chat_id: must be an integer".to_owned())?;
 
-    let body = json_object([
+    let body = json_object_without_empty_values([
         ("chat_id", Value::Int(chat_id)),
         (
             "message_thread_id",
@@ -46,7 +46,7 @@ pub(super) fn build_telegram_request(
         ("text", text.into()),
         ("parse_mode", parse_mode.into()),
         ("disable_notification", Value::Bool(telegram.silent)),
-        ("link_preview_options", json_object([("is_disabled", Value::Bool(true))])),
+        ("link_preview_options", json_object_without_empty_values([("is_disabled", Value::Bool(true))])),
     ]);
     context.json_post_request(format!("{}/bot{token}/sendMessage", telegram.url.trim_end_matches('/')), &body)
 }
@@ -71,7 +71,7 @@ pub(super) fn html_to_plain_text(html: &str) -> String {
 
 /// Classifies a Telegram response. Errors are JSON, and a rate limit error includes the retry
 /// delay.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_telegram_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
     let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
     let description = field("description").and_then(Value::as_text).unwrap_or_default().to_owned();
@@ -84,7 +84,7 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
 
     let retry_after =
         field("parameters").and_then(Value::as_map_entries).and_then(|entries| entries.get("retry_after"));
-    match (classify_by_status(response, &description), retry_after) {
+    match (classify_delivery_by_http_status(response, &description), retry_after) {
         (RetryDecision::Retry(_, error), Some(Value::Int(seconds))) => {
             RetryDecision::Retry(Some(seconds.saturating_mul(1000)), error)
         }

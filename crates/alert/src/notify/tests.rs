@@ -38,11 +38,11 @@ pub(super) fn build_receiver_message(receiver: &str, alerts: &[Alert]) -> (Servi
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
     let integration = &config.receivers["a"].integrations[0];
-    (integration.service.clone(), build_integration_message(integration, alerts))
+    (integration.service.clone(), build_notification_for_integration(integration, alerts))
 }
 
 /// Builds the message that `integration` sends for `alerts`.
-pub(crate) fn build_integration_message(
+pub(crate) fn build_notification_for_integration(
     integration: &Integration,
     alerts: &[Alert],
 ) -> Result<Message, String> {
@@ -67,10 +67,10 @@ fn build_message_with_previous_id(
         since: NOW,
         previous_message_id: message_id,
     };
-    build_message(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
+    build_notification_message(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
 }
 
-fn build_json_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
+fn build_notification_http_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
     let (service, message) = build_receiver_message(receiver, alerts);
     let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
     let with_json = |request: Request| {
@@ -80,14 +80,14 @@ fn build_json_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Reque
     (service, requests.into_iter().map(with_json).collect())
 }
 
-pub(super) fn build_single_request(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) {
-    let (service, mut requests) = build_json_requests(receiver, alerts);
+pub(super) fn build_single_notification_request(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) {
+    let (service, mut requests) = build_notification_http_requests(receiver, alerts);
     assert_eq!(requests.len(), 1);
     let (request, json) = requests.remove(0);
     (service, request, json)
 }
 
-pub(super) fn mock_response(status: u16, body: &str) -> ServiceResponse {
+pub(super) fn mock_notification_service_response(status: u16, body: &str) -> ServiceResponse {
     let content_type = if body.starts_with('{') { "application/json; charset=utf-8" } else { "text/plain" };
     ServiceResponse {
         status,
@@ -110,7 +110,7 @@ pub(super) fn oversized_alerts() -> Vec<Alert> {
 fn webhook_payload_matches_alertmanager() {
     let alerts = [alert_with_summary("a", i64::MAX), alert_with_summary("b", NOW - 1000)];
     let (service, request, json) =
-        build_single_request("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
+        build_single_notification_request("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
 
     assert_eq!(request.url.expose(), "http://w/firing");
     let expected = json!({
@@ -128,15 +128,15 @@ fn webhook_payload_matches_alertmanager() {
     });
     assert_eq!(json, expected);
 
-    assert_eq!(classify_response(&service, &mock_response(204, "")), RetryDecision::Done);
+    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(204, "")), RetryDecision::Done);
     assert!(
-        matches!(classify_response(&service, &mock_response(503, "busy")), RetryDecision::Retry(None, error) if error == "unexpected status code 503: busy")
+        matches!(classify_notification_response(&service, &mock_notification_service_response(503, "busy")), RetryDecision::Retry(None, error) if error == "unexpected status code 503: busy")
     );
-    assert!(matches!(classify_response(&service, &mock_response(404, "")), RetryDecision::Failed(_)));
-    let rate_limited = ServiceResponse { retry_after: "7".into(), ..mock_response(429, "") };
-    assert!(matches!(classify_response(&service, &rate_limited), RetryDecision::Retry(Some(7000), _)));
+    assert!(matches!(classify_notification_response(&service, &mock_notification_service_response(404, "")), RetryDecision::Failed(_)));
+    let rate_limited = ServiceResponse { retry_after: "7".into(), ..mock_notification_service_response(429, "") };
+    assert!(matches!(classify_notification_response(&service, &rate_limited), RetryDecision::Retry(Some(7000), _)));
 
-    let (.., json) = build_single_request(
+    let (.., json) = build_single_notification_request(
         "webhook_configs: [{url: 'http://w', max_alerts: 1, payload: {s: '{{ .Status }}', count: '{{ len .Alerts }}'}}]",
         &alerts,
     );
@@ -147,40 +147,40 @@ fn webhook_payload_matches_alertmanager() {
 fn slack_message_respects_limits_and_responses_are_classified() {
     let receiver = "slack_configs: [{api_url: 'http://s/', channel: '#ops', text: '{{ range .Alerts }}{{ .Annotations.summary }}{{ end }}', actions: [{type: button, text: go, url: 'http://x'}]}]";
     let (service, request, json) =
-        build_single_request(receiver, &[alert_with_summary("<!channel> a<b", i64::MAX)]);
+        build_single_notification_request(receiver, &[alert_with_summary("<!channel> a<b", i64::MAX)]);
     let attachment = &json["attachments"][0];
     assert_eq!(attachment["title"], "[FIRING:1] HighLoad (<!channel> a<b critical)".replace('<', "&lt;"));
     assert_eq!(attachment["text"], "&lt;!channel> a&lt;b");
     assert_eq!((&json["channel"], &attachment["color"]), (&json!("#ops"), &json!("danger")));
     assert!(request.headers.is_empty());
 
-    let (.., json) = build_single_request(receiver, &oversized_alerts());
+    let (.., json) = build_single_notification_request(receiver, &oversized_alerts());
     assert!(
         char_count(&json["attachments"][0]["text"]) <= 40_000
             && char_count(&json["attachments"][0]["title"]) <= 1024
     );
 
     for (response, expected) in [
-        (mock_response(200, "ok"), RetryDecision::Done),
-        (mock_response(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
+        (mock_notification_service_response(200, "ok"), RetryDecision::Done),
+        (mock_notification_service_response(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
         (
-            mock_response(200, r#"{"ok": false, "error": "channel_not_found"}"#),
+            mock_notification_service_response(200, r#"{"ok": false, "error": "channel_not_found"}"#),
             RetryDecision::Failed("error response from Slack: channel_not_found".into()),
         ),
         (
-            mock_response(200, "no_text"),
+            mock_notification_service_response(200, "no_text"),
             RetryDecision::Unconfirmed("unexpected response with status code 200: no_text".into()),
         ),
         (
-            mock_response(404, "no_service"),
+            mock_notification_service_response(404, "no_service"),
             RetryDecision::Failed("unexpected status code 404: no_service".into()),
         ),
     ] {
-        assert_eq!(classify_response(&service, &response), expected);
+        assert_eq!(classify_notification_response(&service, &response), expected);
     }
 
     let (_, request, _) =
-        build_single_request("slack_configs: [{app_token: xoxb-1}]", &[alert_with_summary("a", i64::MAX)]);
+        build_single_notification_request("slack_configs: [{app_token: xoxb-1}]", &[alert_with_summary("a", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://slack.com/api/chat.postMessage");
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer xoxb-1"))]);
 }
@@ -188,11 +188,11 @@ fn slack_message_respects_limits_and_responses_are_classified() {
 #[test]
 fn slack_updates_the_previous_message() {
     let receiver = "slack_configs: [{api_url: 'https://slack.com/api/chat.postMessage', channel: '#a', update_message: true, http_config: {authorization: {credentials: xoxb-1}}}]";
-    let (service, request, json) = build_single_request(receiver, &[alert_with_summary("a", i64::MAX)]);
+    let (service, request, json) = build_single_notification_request(receiver, &[alert_with_summary("a", i64::MAX)]);
     assert!(request.url.expose().ends_with("/chat.postMessage") && json["channel"] == "#a");
 
     let message_id =
-        accepted_message_id(&service, &mock_response(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#));
+        accepted_notification_message_id(&service, &mock_notification_service_response(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#));
     assert_eq!(message_id, "C1 17.5");
 
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
@@ -240,9 +240,9 @@ fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     }
 
     if errors.is_empty() {
-        return mock_response(202, r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#);
+        return mock_notification_service_response(202, r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#);
     }
-    mock_response(
+    mock_notification_service_response(
         400,
         &json!({"status": "invalid event", "message": "Event object is invalid", "errors": errors})
             .to_string(),
@@ -253,14 +253,14 @@ fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
 fn pagerduty_events_pass_api_validation() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
     let (service, request, trigger_event) =
-        build_single_request(receiver, &[alert_with_summary("a", i64::MAX)]);
-    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &trigger_event)), RetryDecision::Done);
+        build_single_notification_request(receiver, &[alert_with_summary("a", i64::MAX)]);
+    assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &trigger_event)), RetryDecision::Done);
     assert_eq!(trigger_event["payload"]["custom_details"]["num_firing"], 1);
     assert_eq!(trigger_event["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
     assert_eq!(trigger_event["links"], json!([{"href": "http://x", "text": "y"}]));
 
-    let (_, request, resolved) = build_single_request(receiver, &[alert_with_summary("a", NOW - 1)]);
-    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &resolved)), RetryDecision::Done);
+    let (_, request, resolved) = build_single_notification_request(receiver, &[alert_with_summary("a", NOW - 1)]);
+    assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &resolved)), RetryDecision::Done);
     assert_eq!(
         (&resolved["event_action"], &resolved["dedup_key"]),
         (&json!("resolve"), &trigger_event["dedup_key"])
@@ -268,27 +268,27 @@ fn pagerduty_events_pass_api_validation() {
 
     let invalid_severity = receiver.replace("{{ .CommonLabels.severity }}", "page");
     for alerts in [oversized_alerts(), vec![alert_with_summary("", i64::MAX)]] {
-        let (_, request, event) = build_single_request(&invalid_severity, &alerts);
-        assert_eq!(classify_response(&service, &mock_pagerduty(&request, &event)), RetryDecision::Done);
+        let (_, request, event) = build_single_notification_request(&invalid_severity, &alerts);
+        assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &event)), RetryDecision::Done);
     }
 
-    let (service, request, event) = build_single_request(
+    let (service, request, event) = build_single_notification_request(
         "pagerduty_configs: [{routing_key: short}]",
         &[alert_with_summary("a", i64::MAX)],
     );
     let error = "unexpected status code 400: Event object is invalid: Length of 'routing_key' is incorrect (should be 32 characters)";
     assert_eq!(
-        classify_response(&service, &mock_pagerduty(&request, &event)),
+        classify_notification_response(&service, &mock_pagerduty(&request, &event)),
         RetryDecision::Failed(error.into())
     );
 
     let (service, request, event) =
-        build_single_request("pagerduty_configs: [{service_key: k}]", &[alert_with_summary("a", i64::MAX)]);
+        build_single_notification_request("pagerduty_configs: [{service_key: k}]", &[alert_with_summary("a", i64::MAX)]);
     assert!(
         request.url.expose().ends_with("create_event.json")
             && event["incident_key"] == trigger_event["dedup_key"]
     );
-    assert!(matches!(classify_response(&service, &mock_response(403, "")), RetryDecision::Retry(..)));
+    assert!(matches!(classify_notification_response(&service, &mock_notification_service_response(403, "")), RetryDecision::Retry(..)));
 }
 
 #[test]
@@ -297,9 +297,9 @@ fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
     let resolved = [alert_with_summary("a", NOW - 1)];
     let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
     assert!(build_receiver_message(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
-    assert_eq!(build_single_request(pagerduty, &resolved).2["event_type"], "resolve");
+    assert_eq!(build_single_notification_request(pagerduty, &resolved).2["event_type"], "resolve");
 
-    let (.., webex) = build_single_request(
+    let (.., webex) = build_single_notification_request(
         "webex_configs: [{room_id: '{{ nope }}', http_config: {bearer_token: t}}]",
         &firing,
     );
@@ -318,13 +318,13 @@ fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
 #[test]
 fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
     let alerts = [alert_with_summary("a", i64::MAX)];
-    let (.., json) = build_single_request(
+    let (.., json) = build_single_notification_request(
         "incidentio_configs: [{url: 'http://i', metadata: {s: '{{ .Status }}'}}]",
         &alerts,
     );
     assert_eq!(json["metadata"], json!({"s": "firing"}));
 
-    let (.., json) = build_single_request(
+    let (.., json) = build_single_notification_request(
         "rocketchat_configs: [{token: t, token_id: i, message_text: '{{ .Status }}'}]",
         &alerts,
     );
@@ -335,7 +335,7 @@ fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
 fn teams_cards_respect_the_size_limit() {
     for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
         let (_, request, json) =
-            build_single_request("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
+            build_single_notification_request("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
         assert!(request.body.len() <= 28_000, "{}", request.body.len());
         let card = &json["attachments"][0]["content"];
         assert_eq!(json["attachments"][0]["contentType"], "application/vnd.microsoft.card.adaptive");
@@ -347,28 +347,28 @@ fn teams_cards_respect_the_size_limit() {
 #[test]
 fn telegram_messages_are_truncated_and_escaped() {
     let receiver = "telegram_configs: [{bot_token: '1:a', chat_id: -100, message_thread_id: 3}]";
-    let (service, request, json) = build_single_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
+    let (service, request, json) = build_single_notification_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://api.telegram.org/bot1:a/sendMessage");
     assert_eq!((&json["chat_id"], &json["parse_mode"]), (&json!(-100), &json!("HTML")));
     assert!(json["text"].as_str().unwrap().contains("a&lt;b&gt;&amp;"));
 
-    let (.., json) = build_single_request(receiver, &oversized_alerts());
+    let (.., json) = build_single_notification_request(receiver, &oversized_alerts());
     assert!((1..=4096).contains(&char_count(&json["text"])) && json.get("parse_mode").is_none());
     assert!(!json["text"].as_str().unwrap().contains("&lt;"));
 
     let rate_limited = r#"{"ok":false,"error_code":429,"description":"Too Many Requests: retry after 5","parameters":{"retry_after":5}}"#;
     assert!(
-        matches!(classify_response(&service, &mock_response(429, rate_limited)), RetryDecision::Retry(Some(5000), error) if error.contains("Too Many Requests"))
+        matches!(classify_notification_response(&service, &mock_notification_service_response(429, rate_limited)), RetryDecision::Retry(Some(5000), error) if error.contains("Too Many Requests"))
     );
     assert_eq!(
-        classify_response(&service, &mock_response(200, r#"{"ok":true,"result":{}}"#)),
+        classify_notification_response(&service, &mock_notification_service_response(200, r#"{"ok":true,"result":{}}"#)),
         RetryDecision::Done
     );
 }
 
 #[test]
 fn discord_embeds_respect_length_limits() {
-    let (service, _, json) = build_single_request(
+    let (service, _, json) = build_single_notification_request(
         "discord_configs: [{webhook_url: 'http://d/', content: '{{ len .Alerts }}'}]",
         &oversized_alerts(),
     );
@@ -381,17 +381,17 @@ fn discord_embeds_respect_length_limits() {
     assert!(char_count(&embed["title"]) + char_count(&embed["description"]) <= 6000);
 
     assert!(matches!(
-        classify_response(&service, &mock_response(429, r#"{"retry_after": 0.25, "global": false}"#)),
+        classify_notification_response(&service, &mock_notification_service_response(429, r#"{"retry_after": 0.25, "global": false}"#)),
         RetryDecision::Retry(Some(250), _)
     ));
-    assert_eq!(classify_response(&service, &mock_response(204, "")), RetryDecision::Done);
+    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(204, "")), RetryDecision::Done);
 }
 
 #[test]
 fn opsgenie_alerts_respect_length_limits() {
     let receiver = "opsgenie_configs: [{api_key: k, tags: 'a,b,,c', priority: P9, update_alerts: true, details: {x: '{{ .Status }}'}, responders: [{name: 'x,y', type: teams}, {name: '{{ .CommonLabels.nobody }}', type: user}]}]";
     for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
-        let (_, requests) = build_json_requests(receiver, &alerts);
+        let (_, requests) = build_notification_http_requests(receiver, &alerts);
         let json = &requests[0].1;
         for (key, limit) in
             [("message", 130), ("alias", 512), ("description", 15_000), ("source", 100), ("note", 25_000)]
@@ -410,7 +410,7 @@ fn opsgenie_alerts_respect_length_limits() {
         assert_eq!(requests[2].0.headers, [("authorization", Secret::new("GenieKey k"))]);
     }
 
-    let (_, requests) = build_json_requests(receiver, &[alert_with_summary("a", NOW - 1)]);
+    let (_, requests) = build_notification_http_requests(receiver, &[alert_with_summary("a", NOW - 1)]);
     let url = requests[0].0.url.expose();
     assert!(
         url.starts_with("https://api.opsgenie.com/v2/alerts/")
@@ -455,7 +455,7 @@ fn emails_have_all_headers_and_parts() {
 }
 
 #[test]
-fn errors_name_the_broken_template_or_file() {
+fn notification_errors_name_the_broken_template_or_file() {
     let alerts = [alert_with_summary("a", i64::MAX)];
     let error = |receiver: &str| build_receiver_message(receiver, &alerts).1.unwrap_err();
     assert!(

@@ -29,7 +29,7 @@ pub(super) fn build_victorops_request(
         event.push((name.clone(), render(value)?));
     }
 
-    let body = Value::any_map(event.into_iter().map(|(name, value)| (name, value.into())).collect());
+    let body = Value::new_untyped_map(event.into_iter().map(|(name, value)| (name, value.into())).collect());
     let key = victorops.key.load().map_err(|error| format!("failed to read API key from file: {error}"))?;
     context.json_post_request(
         format!("{}/{key}/{}", victorops.url.trim_end_matches('/'), render_field("routing_key")?),

@@ -1,6 +1,6 @@
 //! Webex notifications: posts a Markdown message to a room.
 
-use super::{MessageContext, Request, json_object};
+use super::{MessageContext, Request, json_object_without_empty_values};
 use crate::config::Webex;
 
 /// The maximum size of a Webex message in bytes.
@@ -23,6 +23,6 @@ pub(super) fn build_webex_request(webex: &Webex, context: &MessageContext<'_>) -
     });
     context.json_post_request(
         webex.url.as_str(),
-        &json_object([("markdown", message.into()), ("roomId", room.into())]),
+        &json_object_without_empty_values([("markdown", message.into()), ("roomId", room.into())]),
     )
 }

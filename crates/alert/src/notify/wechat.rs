@@ -4,7 +4,7 @@ use golang::Value;
 use http_client::Secret;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
 };
 use crate::config::Wechat;
 
@@ -36,8 +36,8 @@ pub(super) fn build_wechat_requests(
     }
 
     let message_type = if wechat.is_markdown { "markdown" } else { "text" };
-    let body = json_object([
-        (message_type, json_object([("content", message.into())])),
+    let body = json_object_without_empty_values([
+        (message_type, json_object_without_empty_values([("content", message.into())])),
         ("touser", render_field("to_user")?),
         ("toparty", render_field("to_party")?),
         ("totag", render_field("to_tag")?),
@@ -86,7 +86,7 @@ impl WechatExchange {
 pub(super) fn classify_wechat_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
     let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
-    match (classify_by_status(response, &response.body_text()), field("errcode")) {
+    match (classify_delivery_by_http_status(response, &response.body_text()), field("errcode")) {
         (RetryDecision::Done, Some(Value::Int(code))) if *code != 0 => {
             let error = format!("{code}: {}", field("errmsg").and_then(Value::as_text).unwrap_or_default());
             // Retryable codes: the server is busy, the rate limit is exceeded, or the token has

@@ -24,9 +24,9 @@ pub struct RegionSilences {
 pub struct LatestSilences(BTreeMap<(Option<String>, String), (String, Silence)>);
 
 impl Silence {
-    /// Whether it is safe to propagate this silence from `region`, because it cannot mute alerts
-    /// about another region. The check is needed because any administrator of `region` may have
-    /// written the silence.
+    /// Whether it is safe to copy this silence from `region` to other regions: it is expired, or
+    /// can mute only alerts about `region`. The check is needed because any administrator of
+    /// `region` may have written the silence.
     pub fn is_safe_to_propagate_from(&self, region: &str, now: i64) -> bool {
         let scope = self.scope();
         let is_limited_to_region =
@@ -57,7 +57,7 @@ impl LatestSilences {
             if self.0.get(&key).is_none_or(|(_, latest)| latest.updated_at < silence.updated_at) {
                 self.0.insert(
                     key,
-                    (region.to_owned(), Silence { tenant: None, ..silence.original_of_copied_silence() }),
+                    (region.to_owned(), Silence { tenant: None, ..silence.undo_copy_for_peer_region() }),
                 );
             }
         }
@@ -65,7 +65,7 @@ impl LatestSilences {
 
     /// Returns the silence versions that `region` has missed and must store, by tenant. Global
     /// alerts belong to `default_tenant`.
-    pub fn versions_missed_by_region(
+    pub fn silence_updates_missed_by_region(
         &self,
         region: &str,
         stored: &RegionSilences,
@@ -93,7 +93,7 @@ impl LatestSilences {
 
             if is_missed {
                 let silence =
-                    if is_in_scope { latest.clone() } else { latest.copy_for_global_alerts_only(origin) };
+                    if is_in_scope { latest.clone() } else { latest.copy_that_mutes_only_global_alerts(origin) };
                 missed.entry(tenant.clone()).or_default().push(silence);
             }
         }

@@ -20,8 +20,8 @@ impl Silence {
         self.scope().latest_end.map_or(self.ends_at, |end| end.max(self.ends_at))
     }
 
-    /// Records that another version of this silence ends at `end`, if other regions may have the
-    /// silence.
+    /// Raises this silence's latest known end time to `end`, the end of another version of it.
+    /// Applies only to silences that other regions may also have.
     pub(crate) fn extend_latest_end_time(&mut self, end: i64) {
         let mut scope = self.scope();
         if let Some(latest) = &mut scope.latest_end {
@@ -31,7 +31,8 @@ impl Silence {
     }
 
     /// Whether a region that lacks this silence may have expired and deleted it. True if the
-    /// silence has no `latest_end` and was last updated at least one retention period ago.
+    /// silence does not record the latest end time of its versions (`latest_end`) and was last
+    /// updated at least one retention period ago.
     pub(crate) fn may_be_deleted_in_other_regions(&self, now: i64) -> bool {
         self.updated_at + SILENCE_RETENTION_MS <= now && self.scope().latest_end.is_none()
     }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use model::scope::{GLOBAL, SCOPE_LABEL, SOURCE_REGION_LABEL, is_global};
+use model::scope::{GLOBAL, SCOPE_LABEL, SOURCE_REGION_LABEL, has_global_rule_scope_label};
 use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
 
@@ -29,11 +29,11 @@ pub struct SilenceScope {
     /// values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_regions: Option<Vec<String>>,
-    /// The tenant of the silence on the frontend that created it.
+    /// The tenant that owns the silence on the multi-region frontend that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Whether the silence's author wrote the matcher `__scope__="global"`. Otherwise that matcher
-    /// marks a copy from another region.
+    /// Whether the silence's author wrote the matcher `__scope__="global"`. If not, Isobar added
+    /// that matcher when it copied the silence from another region.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     only_global: bool,
     /// The latest end time of any version of the silence, in ms. `None` for silences from earlier
@@ -128,8 +128,9 @@ impl Silence {
     }
 
     /// Returns the silence as it is sent to other regions that evaluate global rules. If it was
-    /// created directly in a region, a matcher on `source_region` repeats its scope, because an
-    /// earlier Isobar version ignores the scope and would mute more than this region does.
+    /// created directly in a region, it gets a `source_region` matcher for the regions that it
+    /// applies to, because earlier Isobar versions ignore the scope annotation and would mute too
+    /// many alerts.
     pub(crate) fn to_silence_for_peer_regions(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
         let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer_region();
@@ -148,7 +149,7 @@ impl Silence {
 
     /// Returns a copy of this silence that mutes only global alerts, for a region that is outside
     /// its scope but evaluates global rules. `region` is recorded as the origin of the copy.
-    pub(crate) fn copy_for_global_alerts_only(&self, region: &str) -> Self {
+    pub(crate) fn copy_that_mutes_only_global_alerts(&self, region: &str) -> Self {
         let mut copy = self.clone();
         if !copy.matchers.contains(&global_scope_matcher()) {
             copy.matchers.insert(0, global_scope_matcher());
@@ -157,9 +158,9 @@ impl Silence {
         copy
     }
 
-    /// Reverts [`Self::copy_for_global_alerts_only`]: returns a frontend's silence as it is stored
-    /// in the regions of its scope.
-    pub(crate) fn original_of_copied_silence(&self) -> Self {
+    /// Reverts [`Self::copy_that_mutes_only_global_alerts`]: returns a silence that a multi-region
+    /// frontend created, as it is stored in the regions that it was created for.
+    pub(crate) fn undo_copy_for_peer_region(&self) -> Self {
         let mut original = self.clone();
         if original.annotations.remove(COPIED_FROM).is_some() && !self.scope().only_global {
             original.matchers.retain(|matcher| *matcher != global_scope_matcher());
@@ -174,7 +175,7 @@ impl Silence {
         if scope.regions.is_empty() {
             return self.matchers.clone();
         }
-        let mut matchers = self.original_of_copied_silence().matchers;
+        let mut matchers = self.undo_copy_for_peer_region().matchers;
         matchers.retain(|matcher| scope.source_regions.is_none() || !excludes_global_alerts(matcher));
         matchers
     }
@@ -185,19 +186,19 @@ impl Silence {
 
     /// Whether the silence may mute a global alert with one of these names.
     pub fn may_mute_global_alerts<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
-        self.allows_global_alerts()
+        self.is_applicable_to_global_alerts()
             && names.into_iter().any(|name| self.allows_label_value("alertname", name))
     }
 
     /// Whether the silence's author has not excluded global alerts.
-    pub fn allows_global_alerts(&self) -> bool {
+    pub fn is_applicable_to_global_alerts(&self) -> bool {
         self.allows_label_value(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some()
     }
 
     /// Whether `matchers`, which must be this silence's, match an alert with `labels` within the
     /// silence's scope.
     pub(super) fn matches_within_scope(&self, matchers: &[Matcher], labels: &Labels) -> bool {
-        let Some(regions) = is_global(labels).then(|| self.scope().source_regions).flatten() else {
+        let Some(regions) = has_global_rule_scope_label(labels).then(|| self.scope().source_regions).flatten() else {
             return all_matchers_match(matchers, labels);
         };
         let label = |name: &str| labels.get(name).unwrap_or_default();

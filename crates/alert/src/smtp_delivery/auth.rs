@@ -13,12 +13,12 @@ const MAX_CHALLENGES: usize = 2;
 
 /// Authenticates with the first advertised mechanism for which a secret is configured. Does nothing
 /// without a user name, or if the server lacks `AUTH`.
-pub(super) async fn authenticate_session(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
+pub(super) async fn authenticate_smtp_session(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
     let user = email.username.as_str();
     let Some(offered) = session.advertised_extension_parameters("AUTH").filter(|_| !user.is_empty()) else {
         return Ok(());
     };
-    let (mechanism, secret) = select_mechanism(email, offered)?;
+    let (mechanism, secret) = select_smtp_auth_mechanism(email, offered)?;
 
     let plain = format!("{}\0{user}\0{secret}", email.identity);
     let mut command = format!("AUTH {mechanism}");
@@ -53,7 +53,7 @@ pub(super) async fn authenticate_session(email: &Email, session: &mut Session) -
 }
 
 /// Returns the first of the `offered` mechanisms for which a secret is configured, and that secret.
-fn select_mechanism(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
+fn select_smtp_auth_mechanism(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
     let mut errors = Vec::new();
     for mechanism in offered.split_whitespace() {
         let (source, secret_name) = match mechanism {

@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn replies_are_parsed_leniently() {
+    async fn smtp_replies_are_parsed_leniently() {
         for (text, code, lines) in [
             ("250 ok\r\n", 250, &["ok"][..]),
             ("250\n", 250, &[""]),

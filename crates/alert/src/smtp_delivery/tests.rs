@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::*;
 use crate::config::{Config, Service};
 use crate::notify::Message;
-use crate::notify::tests::{alert_with_summary, build_integration_message};
+use crate::notify::tests::{alert_with_summary, build_notification_for_integration};
 
 const DONE: (RetryDecision, bool) = (RetryDecision::Done, false);
 const NO_TLS: &str = "require_tls: false";
@@ -100,7 +100,7 @@ impl MockRelay {
         let integration = &config.receivers["a"].integrations[0];
         let Service::Email(email) = &integration.service else { panic!("{integration:?}") };
         let Ok(Message::Mail(mail)) =
-            build_integration_message(integration, &[alert_with_summary("a", i64::MAX)])
+            build_notification_for_integration(integration, &[alert_with_summary("a", i64::MAX)])
         else {
             panic!("{text}")
         };
@@ -124,7 +124,7 @@ impl MockRelay {
 }
 
 #[tokio::test]
-async fn the_first_auth_mechanism_with_a_secret_is_used() {
+async fn smtp_uses_the_first_offered_auth_mechanism_with_a_configured_secret() {
     let both_secrets = "auth_secret: tanstaaftanstaaf, auth_password: pw";
     for (settings, extensions, expected) in [
         (
@@ -197,7 +197,7 @@ async fn helo_follows_a_rejected_ehlo() {
 }
 
 #[tokio::test]
-async fn headers_do_not_change_the_smtp_envelope() {
+async fn custom_email_headers_do_not_change_the_smtp_envelope() {
     for headers in
         ["to: 'Ops <c@x.org>'", "To: 'nobody:;'", "From: c@x.org", "From: Ops", "Cc: c@x.org", "Bcc: c@x.org"]
     {
@@ -209,7 +209,7 @@ async fn headers_do_not_change_the_smtp_envelope() {
 }
 
 #[tokio::test]
-async fn international_addresses_are_sent_with_or_without_smtputf8() {
+async fn non_ascii_email_addresses_are_sent_with_or_without_smtputf8() {
     for (relay, expected) in [
         (MockRelay::default(), "MAIL FROM:<b@x.org> BODY=8BITMIME SMTPUTF8"),
         (MockRelay::with_replies(&[("EHLO", "250 x\r\n")]), "MAIL FROM:<b@x.org>"),
@@ -238,7 +238,7 @@ async fn email_part_with_failing_template_is_omitted_and_reported() {
 }
 
 #[tokio::test]
-async fn ports_may_be_service_names() {
+async fn smtp_relay_port_may_be_a_service_name() {
     assert_eq!(
         [resolve_port("smtp").await, resolve_port("Submission").await, resolve_port("2525").await],
         [Ok(25), Ok(587), Ok(2525)]
@@ -306,7 +306,7 @@ async fn relay_certificates_are_verified_like_scrape_target_certificates() {
 }
 
 #[tokio::test]
-async fn replies_sent_before_the_tls_handshake_are_discarded() {
+async fn extra_smtp_replies_sent_before_the_tls_handshake_are_discarded() {
     let (relay, ca) = mock_relay_with_tls("127.0.0.1", rustls::ALL_VERSIONS, None);
     let relay = MockRelay { replies: vec![("STARTTLS", "220 ready\r\n554 unprotected\r\n")], ..relay };
     let (received, outcome) = relay.send_test_email(&format!("tls_config: {{{ca}}}")).await;

@@ -44,7 +44,7 @@ impl QuorumSpan {
 
     /// Whether the quorum has lasted long enough that the rule of `alert` should have resent it by
     /// now.
-    fn has_quorum_outlasted_resend_deadline(self, alert: &Alert) -> bool {
+    fn has_quorum_lasted_past_alert_resend_deadline(self, alert: &Alert) -> bool {
         let recovery_deadline = self.since.saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
         let deadline = if alert.updated_at < self.since { recovery_deadline } else { alert.ends_at };
         deadline <= self.until - QUORUM_LOSS_DETECTION_MS
@@ -57,7 +57,7 @@ impl State {
         self.running_since = quorum.quorum_uninterrupted_since(now);
         let has_expired = |alert: &Alert| match alert.expiry {
             _ if alert.ends_at > now => false,
-            Expiry::Held => quorum.has_quorum_outlasted_resend_deadline(alert),
+            Expiry::Held => quorum.has_quorum_lasted_past_alert_resend_deadline(alert),
             expiry => expiry != Expiry::Ended,
         };
 

@@ -16,8 +16,9 @@ use crate::route::Route;
 const MIN_RETRY_WINDOW_MS: i64 = 10_000;
 /// How often a group that is postponed because of held-back alerts is checked again, in ms.
 const HOLD_CHECK_INTERVAL_MS: i64 = 1000;
-/// The maximum repeat interval of a group that an unreachable region may report as resolved, in ms.
-/// It is below the default `group_interval`, so that every flush repeats the notification.
+/// The maximum repeat interval, in ms, of a firing alert group for which an unreachable region
+/// might send a resolved notification. It is below the default `group_interval`, so that the firing
+/// notification is repeated at every group interval.
 const PARTITION_REPEAT_INTERVAL_MS: i64 = 4 * 60_000;
 
 /// A notification about one group, to be sent to one integration.
@@ -35,8 +36,8 @@ pub struct Notification {
     pub alerts: Vec<Alert>,
     /// The time of the flush, in ms.
     pub now: i64,
-    /// The time of the group's last notification to this integration, or else the earliest start of
-    /// its alerts, in ms.
+    /// The time of the alert group's last notification to this integration or, if there was none,
+    /// the earliest start of its alerts, in ms.
     pub since: i64,
     /// The time at which retries stop, in ms.
     pub deadline: i64,
@@ -66,11 +67,11 @@ struct DueGroup<'a> {
 impl State {
     /// Flushes the groups that are due at `now`: returns their notifications and records the intent
     /// to send them. The caller must pass each notification to [`State::finish_notification`].
-    pub fn flush_due_groups(&mut self, config: &Config, now: i64) -> Vec<Notification> {
+    pub fn flush_due_alert_groups(&mut self, config: &Config, now: i64) -> Vec<Notification> {
         self.flush_groups_except_held_alerts(config, now, &|_| false)
     }
 
-    /// Like [`State::flush_due_groups`], but holds back the alerts for which `is_held` returns
+    /// Like [`State::flush_due_alert_groups`], but holds back the alerts for which `is_held` returns
     /// true. Unlike silenced alerts, they are notified later, even if they have resolved by then.
     pub(crate) fn flush_groups_except_held_alerts(
         &mut self,
@@ -108,10 +109,10 @@ impl State {
         notifications
     }
 
-    /// Returns the fingerprints of the alerts in `due` that are held back or that fire only in
-    /// another region (`disputed`). Postpones their groups and removes them from `due`, unless
-    /// another alert of the group fires: a notification without these alerts would report the group
-    /// as resolved.
+    /// Returns the fingerprints of the alerts in the groups `due` that must not be notified yet:
+    /// those that are held back, and those that fire only in another region (`disputed`). Postpones
+    /// their groups and removes them from `due`, unless another alert of the group fires, because a
+    /// notification without these alerts would report the group as resolved.
     fn postpone_groups_with_held_alerts(
         &mut self,
         due: &mut Vec<GroupId>,
@@ -121,8 +122,8 @@ impl State {
     ) -> BTreeSet<u64> {
         let notified = LazyCell::new(|| self.fingerprints_notified_as_firing());
         let is_doubtful = |fingerprint: &u64, alert: &Alert| {
-            (self.awaits_evaluation_after_outage(alert, now)
-                || self.is_alert_refuted_by_complete_evaluation(*fingerprint, alert, now))
+            (self.is_alert_awaiting_rule_evaluation_after_outage(alert, now)
+                || self.is_alert_inactive_in_region_with_complete_data(*fingerprint, alert, now))
                 && !notified.contains(fingerprint)
         };
 
@@ -178,7 +179,7 @@ impl State {
         held: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
-        let uses_standby = model::scope::is_global(&id.1) && self.groups.contains_key(id);
+        let uses_standby = model::scope::has_global_rule_scope_label(&id.1) && self.groups.contains_key(id);
         let deferred = uses_standby
             .then(|| self.alerts_to_flush_after_standby_delay(config, route, id, muted, now))
             .flatten();
@@ -256,7 +257,7 @@ impl State {
 
         let last_entry = self.log.get(&key);
         let alerts: Vec<&Alert> =
-            alerts.iter().filter(|alert| !self.is_too_old_to_notify(alert, last_entry, now)).collect();
+            alerts.iter().filter(|alert| !self.is_alert_too_old_for_first_notification(alert, last_entry, now)).collect();
         let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
             alerts.iter().partition(|alert| alert.is_resolved(now));
         let repeat = self.effective_repeat_interval(due, integration, &firing);
@@ -275,8 +276,8 @@ impl State {
             return Decision::UpToDate;
         };
 
-        // `since` is part of the idempotency key, so it must be the same on any node that sends
-        // this notification.
+        // The timestamp `since` is part of the notification's idempotency key, so derive it only
+        // from data that is the same on every node.
         let earliest_start = || alerts.iter().map(|alert| alert.starts_at).min().unwrap_or(now);
         let since = last_entry.map_or_else(earliest_start, |last_entry| last_entry.at);
         let message_id =
@@ -288,7 +289,8 @@ impl State {
         let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
         let entry = LogEntry { firing, resolved, at: now, expires_at, message: message_id.clone() };
         if !integration.send_resolved && entry.firing.is_empty() {
-            // Without `send_resolved` nothing is sent, but the resolution is logged as notified.
+            // All alerts are resolved and `send_resolved` is off, so send nothing, but record the
+            // resolution in the notification log.
             self.log.insert(key, entry);
             return Decision::UpToDate;
         }
@@ -317,7 +319,7 @@ impl State {
         integration: &Integration,
         firing: &[&Alert],
     ) -> i64 {
-        let mut confirmed = firing.iter().filter(|alert| self.is_confirmed_by_evaluation(alert)).peekable();
+        let mut confirmed = firing.iter().filter(|alert| self.is_alert_confirmed_by_rule_evaluation(alert)).peekable();
         // A repeat notification implies that the incident is ongoing, so it needs at least one
         // alert that an evaluation has confirmed.
         if confirmed.peek().is_none() {
@@ -326,13 +328,13 @@ impl State {
 
         let repeat = due.route.timers.repeat;
         let is_at_risk = integration.send_resolved
-            && confirmed.any(|alert| self.unreachable_peer_may_resolve_group(due.id, alert));
+            && confirmed.any(|alert| self.may_unreachable_region_resolve_alert_group(due.id, alert));
         if is_at_risk { repeat.min(PARTITION_REPEAT_INTERVAL_MS) } else { repeat }
     }
 
     /// Records the ID that the service assigned to a message. An empty ID also clears the ID of the
     /// previous message. Call this before [`State::finish_notification`].
-    pub fn record_message_id(&mut self, notification: &Notification, message_id: &str) {
+    pub fn record_notification_message_id(&mut self, notification: &Notification, message_id: &str) {
         if let Some(intent) = self.intents.get_mut(&notification.key) {
             message_id.clone_into(&mut intent.entry.message);
         }

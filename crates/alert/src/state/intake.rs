@@ -67,8 +67,8 @@ impl State {
                 alert = existing.clone().merge_update(alert);
                 is_recorded =
                     update_alert_expiry(existing, &mut alert, config, now) && existing.owner == alert.owner;
-                // The alert's tenant can change if an earlier Isobar version routed the alert by
-                // its `tenant` label.
+                // An update can move the alert to another tenant, if an earlier Isobar version
+                // assigned the stored alert to a tenant by its `tenant` label.
                 if config.tenants.owning_tenant(existing) != config.tenants.owning_tenant(&alert) {
                     self.remove_alert_from_groups(config, &existing.clone());
                 }
@@ -150,7 +150,8 @@ impl State {
         let count = usage.firing_by_tenant.entry(alert_tenant(alert).to_owned()).or_default();
         *count += 1;
 
-        // An eviction candidate may have started firing again since `usage` was computed.
+        // Check again that an alert is resolved before evicting it: it may have started firing
+        // since `usage` listed it as resolved.
         let is_resolved =
             |fingerprint: &u64| self.alerts.get(fingerprint).is_some_and(|a| a.is_resolved(now));
         let candidate = std::iter::from_fn(|| usage.resolved.pop()).find(is_resolved);
@@ -164,16 +165,17 @@ impl State {
     }
 }
 
-fn alert_source_regions(alert: &Alert) -> Option<&BTreeSet<String>> {
+fn regions_that_supplied_alert_data(alert: &Alert) -> Option<&BTreeSet<String>> {
     alert.evidence.as_ref().map(|evidence| &evidence.regions)
 }
 
-/// Sets the expiry of the alert `new`, an update of `existing`. Returns whether the persisted
-/// record of `existing` is still sufficient for the next node that takes over alerting.
+/// Sets the expiry of the alert `new`, an update of `existing`. Returns whether the update need not
+/// be persisted, because the stored record of `existing` still suffices for a node that takes over
+/// alerting.
 fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
     let is_same = (&existing.annotations, existing.starts_at, existing.timeout, &existing.generator_url)
         == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
-        && alert_source_regions(new) == alert_source_regions(existing)
+        && regions_that_supplied_alert_data(new) == regions_that_supplied_alert_data(existing)
         && new.ends_at >= existing.ends_at
         && new.validity_ms() / 2 <= existing.validity_ms();
 
@@ -186,8 +188,9 @@ fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: 
         }
         (Expiry::Open(recorded), Expiry::Open(_)) if is_same => {
             // A resent alert that is valid for at most `resolve_timeout` need not be persisted,
-            // because a node that takes over alerting waits that long anyway. An alert with a
-            // longer validity is persisted once as `Renewed`, before its recorded end.
+            // because a node that takes over alerting waits that long before resolving it anyway.
+            // An alert with a longer validity is persisted once more, marked `Renewed`, before its
+            // stored end time passes.
             let suffices =
                 new.validity_ms() <= config.resolve_timeout || recorded - now > new.validity_ms() / 2;
             new.expiry = if suffices { existing.expiry } else { Expiry::Renewed };

@@ -3,7 +3,7 @@
 //! Every transition depends only on the state, the configuration and the time passed in. Changes
 //! are emitted as records ([`State::take_changed_records`]), from which the next lease holder continues
 //! ([`State::from_records`], [`State::resume_alerting_after_lease_takeover`]). A notification is persisted before
-//! it is sent ([`State::flush_due_groups`]) and again with its outcome
+//! it is sent ([`State::flush_due_alert_groups`]) and again with its outcome
 //! ([`State::finish_notification`]), so the next lease holder can determine which notifications may
 //! have been sent.
 
@@ -181,8 +181,8 @@ impl State {
         self.rebuild_alert_groups(config, now);
     }
 
-    /// Rebuilds the groups when only the tenants have changed since `previous`. Groups whose
-    /// configuration is unchanged keep their timers.
+    /// Rebuilds the alert groups when only the tenants' configurations have changed since
+    /// `previous`. Groups whose configuration is unchanged keep their flush timers.
     pub(crate) fn reroute_after_tenant_change(&mut self, previous: &Config, config: &Config, now: i64) {
         let tenant_config_ptr =
             |config: &Config, route: &str| config.tenants.tenant_config_for_route(route).map(Arc::as_ptr);
@@ -276,8 +276,8 @@ impl State {
         if silence.schedule.is_none() {
             silence.schedule = existing.and_then(|existing| existing.schedule.clone());
         }
-        // An update that keeps the tenant matcher keeps the tenant, so the operator can extend a
-        // tenant's silence without becoming its owner.
+        // If an update keeps the silence's tenant matcher, the silence keeps its tenant, so that an
+        // administrator can extend a tenant's silence without becoming its owner.
         if let Some(existing) =
             existing.filter(|existing| existing.matchers.last() == silence.matchers.last())
         {
@@ -342,15 +342,15 @@ impl State {
         // built.
         self.index.invalidate();
 
-        // A global alert that no rule evaluation has confirmed gets no repeat notifications, so
-        // nothing renews its notification log entry. Keep the entry past its expiry, or the alert
-        // would be notified as new.
+        // An alert of a global (multi-region) rule gets no repeat notifications until a rule
+        // evaluation confirms it, so nothing renews its notification log entry. Keep the entry past
+        // its expiry, or the alert would be notified as new.
         let is_firing_globally = |key: &LogKey, entry: &LogEntry| {
-            peers::is_global_group(key) && !entry.firing.is_disjoint(&grouped)
+            peers::is_global_alert_group(key) && !entry.firing.is_disjoint(&grouped)
         };
         self.log.retain(|key, entry| entry.expires_at > now || is_firing_globally(key, entry));
-        // The record (intent) of a failed notification is kept for a retry with the same key, and
-        // expires once the alert group is no longer notified.
+        // A notification that failed stays recorded in `intents`, so that a retry uses the same
+        // key. The record expires once the alert group is no longer notified.
         self.intents.retain(|_, intent| intent.entry.expires_at > now);
         self.remove_old_deliveries(now);
     }
@@ -365,8 +365,8 @@ impl State {
 pub(crate) fn alert_group_key(route: &Route, labels: &Labels) -> String {
     let format_label = |(name, value): (&str, &str)| {
         let is_legacy_name = model::relabel::NameScheme::Legacy.is_valid_label_name(name);
-        let name = if is_legacy_name { name.to_owned() } else { golang::quote(name) };
-        format!("{name}={}", golang::quote(value))
+        let name = if is_legacy_name { name.to_owned() } else { golang::quote_go_string(name) };
+        format!("{name}={}", golang::quote_go_string(value))
     };
     format!("{}:{{{}}}", route.key, labels.iter().map(format_label).collect::<Vec<_>>().join(", "))
 }

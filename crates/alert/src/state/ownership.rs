@@ -5,7 +5,7 @@
 //! All other alerts keep their labels and fingerprints.
 
 use super::State;
-use crate::alert::{Alert, fingerprint};
+use crate::alert::{Alert, fingerprint_alert_labels};
 use crate::config::Config;
 
 /// The label that distinguishes otherwise equal alerts. Its value is always the alert's owner, so
@@ -26,8 +26,8 @@ impl State {
 
         let plain_fingerprint = alert.fingerprint();
         let existing = self.alerts.get(&plain_fingerprint);
-        // An alert without an owner was recorded by an earlier version, and is assumed to be the
-        // same alert.
+        // A stored alert without an owning tenant was recorded by an earlier Isobar version, and is
+        // assumed to be the same alert as the incoming one.
         let is_foreign =
             existing.and_then(|existing| existing.owner.as_deref()).is_some_and(|other| other != owner);
         if !is_foreign && existing.is_some_and(|existing| !existing.is_resolved(now)) {
@@ -35,7 +35,7 @@ impl State {
         }
 
         let labels = alert.labels.with_label(OWNER_LABEL, owner);
-        let labeled_fingerprint = fingerprint(&labels);
+        let labeled_fingerprint = fingerprint_alert_labels(&labels);
         // An alert keeps the owner label while it fires, even after the other tenant's alert is
         // gone.
         if !is_foreign

@@ -18,19 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{ALERT_RETENTION_MS, GroupId, LogEntry, State};
-use crate::alert::{Alert, Evidence, fingerprint};
+use crate::alert::{Alert, Evidence, fingerprint_alert_labels};
 
-/// The state of a global alert as one region reports it to the others. Times are in ms.
+/// The state of a global (multi-region) alert as one region reports it to the other regions. Times
+/// are in ms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Finding {
     Firing {
         since: i64,
         /// The regions whose data the alert is based on; see [`Evidence::regions`].
         regions: BTreeSet<String>,
-        /// The [hashes](group_hash) of the alert's groups.
+        /// The [hashes](hash_alert_group_id) of the notification groups that the alert belongs to.
         groups: Vec<u64>,
-        /// Whether the region that received this report has since resolved the alert on data that
-        /// is at least as complete. Set by that region.
+        /// Whether this report of a firing alert from another region is outdated, because the local
+        /// region has since resolved the alert on data that is at least as complete. Set by the
+        /// local region.
         #[serde(default)]
         is_overruled: bool,
     },
@@ -44,8 +46,8 @@ pub(super) enum Finding {
 /// The states of the global alerts in one region, by alert fingerprint.
 pub(super) type Findings = BTreeMap<u64, Finding>;
 
-fn group_hash((route, labels): &GroupId) -> u64 {
-    fingerprint(&labels.with_label("__route__", route))
+fn hash_alert_group_id((route, labels): &GroupId) -> u64 {
+    fingerprint_alert_labels(&labels.with_label("__route__", route))
 }
 
 impl Alert {
@@ -73,8 +75,9 @@ impl Finding {
         evidence.at > *since && evidence.missing.is_disjoint(regions)
     }
 
-    /// Whether two reported alert states are equal apart from `is_overruled`, which is set locally.
-    fn eq_ignoring_local_flag(&self, other: &Self) -> bool {
+    /// Whether two reports of an alert's state in another region are equal, ignoring
+    /// `is_overruled`, which the receiving region sets.
+    fn eq_ignoring_overruled_flag(&self, other: &Self) -> bool {
         match (self, other) {
             (
                 Self::Firing { since, regions, groups, .. },
@@ -87,10 +90,10 @@ impl Finding {
 
 impl State {
     /// Returns the states of this region's global alerts, for other regions to merge.
-    pub(super) fn local_global_alert_states(&self, now: i64) -> Findings {
+    pub(super) fn multi_region_alert_states_in_this_region(&self, now: i64) -> Findings {
         let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::is_global(&id.1)) {
-            let hash = group_hash(id);
+        for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::has_global_rule_scope_label(&id.1)) {
+            let hash = hash_alert_group_id(id);
             group.alerts.keys().for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
         }
 
@@ -121,9 +124,9 @@ impl State {
     /// Replaces the stored states of the global alerts in `region` with those that it has just
     /// reported.
     pub(super) fn merge_peer_alert_states(&mut self, region: &str, findings: &Findings, now: i64) {
-        // A reported resolution is kept as long as it overrules a local firing alert: the other
-        // region deletes its resolved alert, while this region may keep resending the alert for
-        // days.
+        // Keep another region's report that an alert has resolved, even if that region no longer
+        // lists it, as long as it mutes the same alert firing here. That region deletes its
+        // resolved alert, while this region's rule may keep resending the alert for days.
         let alerts = &self.alerts;
         self.findings.retain(|(fingerprint, finding_region), existing| {
             finding_region != region
@@ -133,21 +136,21 @@ impl State {
 
         for (fingerprint, finding) in findings {
             let key = (*fingerprint, region.to_owned());
-            if self.findings.get(&key).is_none_or(|existing| !existing.eq_ignoring_local_flag(finding)) {
+            if self.findings.get(&key).is_none_or(|existing| !existing.eq_ignoring_overruled_flag(finding)) {
                 self.findings.insert(key, finding.clone());
             }
         }
         self.flag_outdated_peer_alerts(now);
     }
 
-    /// Keeps only the alert states reported by `regions`. This drops those of retired regions and
-    /// of regions that no longer evaluate global rules.
+    /// Forgets the alert states reported by all regions other than `regions`: by removed regions,
+    /// and by those that no longer evaluate global (multi-region) rules.
     pub fn retain_peer_alert_states(&mut self, regions: &BTreeSet<String>) {
         self.findings.retain(|(_, region), _| regions.contains(region));
     }
 
-    /// Flags the alerts that other regions report as firing but that this region has since
-    /// resolved, so that those reports stay overruled after the local alert is deleted.
+    /// Marks another region's report of a firing alert as outdated if this region has since
+    /// resolved that alert, so that the report is still ignored after the local alert is deleted.
     fn flag_outdated_peer_alerts(&mut self, now: i64) {
         let alerts = &self.alerts;
         self.findings.update_matching_entries(
@@ -165,8 +168,8 @@ impl State {
         );
     }
 
-    /// Whether the alert fires in this region only because it has missed a resolution that another
-    /// region reported.
+    /// Whether the alert still fires in this region although another region has resolved it in a
+    /// later rule evaluation, on data that is at least as complete.
     pub(super) fn is_resolved_in_peer_region(&self, fingerprint: u64, now: i64) -> bool {
         let entries = self
             .findings
@@ -178,15 +181,15 @@ impl State {
             .is_some_and(|alert| findings.any(|finding| finding.overrides_firing_alert(alert, now)))
     }
 
-    /// Returns, for each group in `due`, the alerts that fire in another region but not in this
-    /// one.
+    /// Returns, for each alert group that is `due` for a notification, the alerts that fire in
+    /// another region but not in this one.
     pub(super) fn alerts_firing_only_in_other_regions(
         &mut self,
         due: &[GroupId],
         now: i64,
     ) -> BTreeMap<GroupId, BTreeSet<u64>> {
         let global: BTreeMap<u64, &GroupId> =
-            due.iter().filter(|id| model::scope::is_global(&id.1)).map(|id| (group_hash(id), id)).collect();
+            due.iter().filter(|id| model::scope::has_global_rule_scope_label(&id.1)).map(|id| (hash_alert_group_id(id), id)).collect();
         let mut disputed: BTreeMap<GroupId, BTreeSet<u64>> = BTreeMap::new();
         if global.is_empty() {
             return disputed;
@@ -208,7 +211,7 @@ impl State {
 
     /// Whether a rule evaluation has confirmed the alert since this region's last outage, and no
     /// later evaluation has failed to confirm it. Always true for alerts that are not global.
-    pub(super) fn is_confirmed_by_evaluation(&self, alert: &Alert) -> bool {
+    pub(super) fn is_alert_confirmed_by_rule_evaluation(&self, alert: &Alert) -> bool {
         alert
             .evidence
             .as_ref()
@@ -217,7 +220,7 @@ impl State {
 
     /// Whether the alert fires in this region based on data from only some regions, but does not
     /// fire in a region that evaluated its rule on complete data.
-    pub(super) fn is_alert_refuted_by_complete_evaluation(
+    pub(super) fn is_alert_inactive_in_region_with_complete_data(
         &self,
         fingerprint: u64,
         alert: &Alert,
@@ -234,10 +237,11 @@ impl State {
 
     /// Whether an unreachable region may send a resolved notification for the alert group `group`,
     /// because that region has not reported `alert` as firing.
-    pub(super) fn unreachable_peer_may_resolve_group(&self, group: &GroupId, alert: &Alert) -> bool {
-        // A group with a `source_region` label is resolved only by a region that can read that
-        // source, and such a region sees this alert too.
-        if !model::scope::is_global(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
+    pub(super) fn may_unreachable_region_resolve_alert_group(&self, group: &GroupId, alert: &Alert) -> bool {
+        // An alert group with a `source_region` label cannot be wrongly resolved elsewhere: only a
+        // region that can read the named region's data resolves it, and such a region sees this
+        // alert too.
+        if !model::scope::has_global_rule_scope_label(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
             return false;
         }
         self.unreachable_regions.iter().any(|region| {
@@ -248,7 +252,7 @@ impl State {
 
     /// Whether a global alert is past its end time, and its rule has not been evaluated since this
     /// region's last outage.
-    pub(super) fn awaits_evaluation_after_outage(&self, alert: &Alert, now: i64) -> bool {
+    pub(super) fn is_alert_awaiting_rule_evaluation_after_outage(&self, alert: &Alert, now: i64) -> bool {
         alert.evidence.is_some()
             && !alert.is_resolved(now)
             && alert.ends_at <= now
@@ -258,7 +262,7 @@ impl State {
     /// Whether an alert is too old for a first notification: no recent rule evaluation has
     /// confirmed it, the notification log entry `last_entry` does not list it, and other regions
     /// would already have deleted its resolution.
-    pub(super) fn is_too_old_to_notify(
+    pub(super) fn is_alert_too_old_for_first_notification(
         &self,
         alert: &Alert,
         last_entry: Option<&LogEntry>,
@@ -267,7 +271,7 @@ impl State {
         let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION_MS);
         is_old
             && !alert.is_resolved(now)
-            && !self.is_confirmed_by_evaluation(alert)
+            && !self.is_alert_confirmed_by_rule_evaluation(alert)
             && last_entry.is_none_or(|entry| !entry.firing.contains(&alert.fingerprint()))
     }
 }

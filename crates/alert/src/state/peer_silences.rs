@@ -30,7 +30,7 @@ impl State {
 
     /// Merges the silences that are newer in `region`. Returns the number that were rejected
     /// because of the silence limit.
-    pub(super) fn merge_peer_silences(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
+    pub(super) fn merge_silences_from_region(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
         let mut rejected = 0;
         for silence in silences {
             let merged = match self.silences.get(&silence.id) {
@@ -54,7 +54,7 @@ impl State {
                     rejected += 1;
                     continue;
                 }
-                None => silence.copy_for_global_alerts_only(region),
+                None => silence.copy_that_mutes_only_global_alerts(region),
             };
 
             self.silences.insert(merged.id.clone(), Arc::new(merged));

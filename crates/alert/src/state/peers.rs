@@ -33,7 +33,7 @@ pub struct SharedState {
 /// The time at which a group became due, in ms, and its alerts at that time.
 pub(super) type DueAlerts = (i64, BTreeMap<u64, Alert>);
 
-pub(super) fn is_global_group(key: &LogKey) -> bool {
+pub(super) fn is_global_alert_group(key: &LogKey) -> bool {
     key.group.contains(&format!("{SCOPE_LABEL}=\"{GLOBAL}\""))
 }
 
@@ -55,11 +55,11 @@ impl State {
         is_visible: impl Fn(&Silence) -> bool,
         now: i64,
     ) -> SharedState {
-        let log = self.log.iter().filter(|(key, _)| is_global_group(key));
+        let log = self.log.iter().filter(|(key, _)| is_global_alert_group(key));
         SharedState {
             log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
             silences: self.silences_to_share_with_peers(names, is_visible),
-            findings: self.local_global_alert_states(now),
+            findings: self.multi_region_alert_states_in_this_region(now),
         }
     }
 
@@ -68,26 +68,27 @@ impl State {
     pub fn merge_peer_state(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
         self.merge_peer_alert_states(region, &peer.findings, now);
         for (key, entry) in &peer.log {
-            if is_global_group(key)
+            if is_global_alert_group(key)
                 && entry.expires_at > now
-                && self.should_adopt_peer_log_entry(key, entry, now)
+                && self.should_adopt_peer_notification_log_entry(key, entry, now)
             {
                 self.log.insert(key.clone(), entry.clone());
             }
         }
-        self.merge_peer_silences(region, &peer.silences, now)
+        self.merge_silences_from_region(region, &peer.silences, now)
     }
 
     /// Whether another region's log `entry` should replace this region's entry for `key`.
-    fn should_adopt_peer_log_entry(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
+    fn should_adopt_peer_notification_log_entry(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
         let firing_alert = |fingerprint: &u64| {
             self.alerts.get(fingerprint).filter(|alert| {
                 !alert.is_resolved(now) && !self.is_resolved_in_peer_region(*fingerprint, now)
             })
         };
 
-        // The other region's entry is not adopted while this region has yet to evaluate the alert's
-        // resolution, because this region would report the alert as firing again.
+        // The other region's notification log entry is not adopted if it lists an alert as resolved
+        // that this region has not evaluated since. This region would otherwise notify the alert as
+        // firing again.
         let is_behind = entry
             .resolved
             .iter()
@@ -99,8 +100,8 @@ impl State {
             |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing_alert(id).is_none();
 
         let Some(local_entry) = self.log.get(key) else { return !is_behind };
-        // During a partition, the other region reported the group as resolved without having one of
-        // its alerts. That alert must be notified again.
+        // During a network partition, the other region notified the alert group as resolved because
+        // it lacked an alert that still fires here. That alert must be notified again.
         let is_closed_wrongly = entry.firing.is_empty()
             && local_entry
                 .firing
@@ -151,8 +152,9 @@ impl State {
             )
         };
 
-        // The other region may have sent two notifications since the alert group became due, so the
-        // notification log is first checked against the group's current alerts.
+        // The other region may have sent two notifications since the alert group became due, and
+        // the notification log keeps only the latest. So compare the log with the group's current
+        // alerts first.
         let latest_start = due_alerts.values().map(|alert| alert.starts_at).max().unwrap_or(now);
         if is_logged(&group.alerts, latest_start) {
             return Some((due_at, group.alerts.clone()));
@@ -164,12 +166,12 @@ impl State {
         }
 
         if !(due_at..due_at + self.standby_delay).contains(&now) {
-            // The standby delay is over. Alerts that were firing and confirmed before the delay are
-            // sent as firing even if they have resolved since, because their notification would
-            // otherwise be lost.
+            // This standby region has waited long enough for another region to notify. Alerts that
+            // were firing before the wait, as confirmed by a rule evaluation, are sent as firing
+            // even if they have resolved since, because their notification would otherwise be lost.
             let mut alerts = group.alerts.clone();
             let is_confirmed_firing =
-                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed_by_evaluation(alert);
+                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_alert_confirmed_by_rule_evaluation(alert);
             alerts.extend(due_alerts.into_iter().filter(is_confirmed_firing));
             return Some((due_at.min(now), alerts));
         }

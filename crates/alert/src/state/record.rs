@@ -43,17 +43,17 @@ struct TimerRecord {
     next: i64,
 }
 
-fn hash_log_key(key: &LogKey) -> String {
+fn hash_notification_log_key(key: &LogKey) -> String {
     sha256_hex(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
 }
 
 /// The stored key of a group's timer. It must not change, or the timers of earlier versions are never deleted.
-fn timer_key(route: &str, labels: &model::Labels) -> String {
+fn alert_group_timer_storage_key(route: &str, labels: &model::Labels) -> String {
     let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name:?}: {value:?}")).collect();
     sha256_hex(format!("{route}\0{{{}}}", pairs.join(", ")))
 }
 
-fn push_record_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
+fn push_json_encoded_state_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
     // Serialization cannot fail, because all persisted maps have string keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
     changes.push((key.into_bytes(), value));
@@ -64,27 +64,27 @@ impl State {
     pub fn take_changed_records(&mut self) -> Vec<RecordChange> {
         let mut changes = Vec::new();
         for (fingerprint, alert) in self.alerts.take_changes() {
-            push_record_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
+            push_json_encoded_state_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
         }
         for (number, delivery) in self.journal.take_changes() {
-            push_record_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
+            push_json_encoded_state_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
         }
         for (key, value) in self.findings.take_changes() {
             let id = format!("{FINDING_PREFIX}{:016x}/{}", key.0, key.1);
-            push_record_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
+            push_json_encoded_state_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
         }
 
         for (key, value) in self.log.take_changes() {
-            let id = hash_log_key(&key);
-            push_record_change(
+            let id = hash_notification_log_key(&key);
+            push_json_encoded_state_change(
                 &mut changes,
                 format!("{LOG_PREFIX}{id}"),
                 value.map(|value| KeyedRecord { key, value }),
             );
         }
         for (key, value) in self.intents.take_changes() {
-            let id = hash_log_key(&key);
-            push_record_change(
+            let id = hash_notification_log_key(&key);
+            push_json_encoded_state_change(
                 &mut changes,
                 format!("{INTENT_PREFIX}{id}"),
                 value.map(|value| KeyedRecord { key, value }),
@@ -92,11 +92,11 @@ impl State {
         }
 
         for (id, silence) in self.silences.take_changes() {
-            push_record_change(&mut changes, format!("{SILENCE_PREFIX}{id}"), silence);
+            push_json_encoded_state_change(&mut changes, format!("{SILENCE_PREFIX}{id}"), silence);
         }
         for ((route, labels), next) in self.timers.take_changes() {
-            let id = timer_key(&route, &labels);
-            push_record_change(
+            let id = alert_group_timer_storage_key(&route, &labels);
+            push_json_encoded_state_change(
                 &mut changes,
                 format!("{TIMER_PREFIX}{id}"),
                 next.map(|next| TimerRecord { route, labels, next: *next }),
@@ -190,7 +190,7 @@ mod tests {
     fn persisted_group_timer_key_is_stable() {
         let labels = model::Labels::empty().with_label("a", "\"é\n").with_label("b", "c");
         assert_eq!(
-            timer_key("{}/0", &labels),
+            alert_group_timer_storage_key("{}/0", &labels),
             "177a13cd0a109e8b365991566445ef0d1959e175f6721d0826e1614edd921253"
         );
     }

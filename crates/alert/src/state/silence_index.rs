@@ -38,9 +38,10 @@ enum IndexKey<'a> {
     Prefix(&'a str),
 }
 
-/// Returns the exact values or prefixes under which to index `matcher`: every value that it matches
-/// fits one of them. Returns no keys if the matcher accepts a missing label.
-fn index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
+/// Returns the keys under which the silence index stores `matcher`: exact label values or prefixes,
+/// one of which fits every value that it matches. Returns no keys if the matcher accepts a missing
+/// label.
+fn silence_index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
     match (matcher.match_op(), matcher.regex()) {
         _ if matcher.matches_empty() => Vec::new(),
         (MatchOp::Equal, _) => vec![IndexKey::Exact(matcher.value())],
@@ -56,7 +57,7 @@ impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
         let mut key_counts: HashMap<(&str, IndexKey<'_>), usize> = HashMap::new();
         for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant_label()) {
-            index_keys_for_matcher(matcher)
+            silence_index_keys_for_matcher(matcher)
                 .into_iter()
                 .for_each(|key| *key_counts.entry((matcher.name(), key)).or_default() += 1);
         }
@@ -66,7 +67,7 @@ impl SilenceIndex {
             let choices = silence
                 .matchers_without_tenant_label()
                 .iter()
-                .map(|matcher| (matcher.name(), index_keys_for_matcher(matcher)));
+                .map(|matcher| (matcher.name(), silence_index_keys_for_matcher(matcher)));
             let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
                 (keys[0] == IndexKey::Prefix(""), keys.iter().map(|key| key_counts[&(*name, *key)]).max())
             });
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn index_finds_the_same_silences_as_a_full_scan() {
+    fn silence_index_finds_the_same_silences_as_a_full_scan() {
         let values =
             ["", "x", "xy", "X", "é", "x|xy", "x|", "x.*", "xy.+", ".*y", ".+", ".*", "(?i)x.*", "[xé]y?"];
         let matchers = |name: &'static str| {

@@ -88,7 +88,7 @@ impl Harness {
     /// and resolved alerts, and its reason.
     fn flush_at_minute(&mut self, minute: i64) -> Vec<String> {
         let now = START + minute * MINUTE;
-        let sent = self.state.flush_due_groups(&self.config, now);
+        let sent = self.state.flush_due_alert_groups(&self.config, now);
         let descriptions = sent.iter().map(|n| {
             let resolved = n.alerts.iter().filter(|alert| alert.is_resolved(now)).count();
             format!("{} {}+{resolved} {}", n.key.receiver, n.alerts.len() - resolved, n.reason.as_str())
@@ -189,8 +189,8 @@ fn a_notification_in_flight_is_not_duplicated() {
     assert_eq!(lost.flush_at_minute(6), ["slack 1+0 first notification"]);
 }
 
-/// Applies the pending changes to `records`, and returns the state that the next lease holder would
-/// restore from them.
+/// Persists the unsaved changes of the alerting state into `records`, and returns the state that
+/// the next holder of the alerting lease would restore from them.
 fn persist_and_restore_alerting_state(
     harness: &mut Harness,
     records: &mut BTreeMap<Vec<u8>, Vec<u8>>,
@@ -323,7 +323,7 @@ fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
 }
 
 #[test]
-fn old_alerts_skip_group_wait() {
+fn alerts_that_started_long_ago_are_notified_without_group_wait() {
     let mut harness = new_notification_test_harness();
     let old = alert_with_labels("alertname=A", -10, 1000);
     harness.state.insert_alerts(&harness.config, vec![old], START);
@@ -428,7 +428,7 @@ fn time_intervals_mute_routes() {
 }
 
 #[test]
-fn long_annotations_are_truncated_and_old_state_expires() {
+fn long_alert_annotations_are_truncated_and_old_alerting_state_expires() {
     let mut harness = new_notification_test_harness();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
     let long = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
@@ -494,7 +494,7 @@ fn clock_rewind_does_not_delay_notifications() {
 
 /// Returns an alert that started at `START` and is resent at `minute`, valid for `validity`
 /// minutes.
-fn resent_alert(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
+fn build_alert_resent_at_minute(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
     let alert = alert_with_labels(&format!("alertname={name} severity=critical"), 0, minute + validity);
     Alert { updated_at: START + minute * MINUTE, expiry, ..alert }
 }
@@ -522,7 +522,7 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
     let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     let alerts =
-        vec![resent_alert("Rule", Expiry::Held, 0, 4), resent_alert("Posted", Expiry::Unknown, 0, 4)];
+        vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4), build_alert_resent_at_minute("Posted", Expiry::Unknown, 0, 4)];
     harness.state.insert_alerts(&harness.config, alerts, START);
     assert_eq!(harness.flush_at_minute(1).len(), 2);
     harness.finish_all_notifications(true);
@@ -531,8 +531,8 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
     assert_eq!(harness.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
     harness.finish_all_notifications(true);
 
-    // The quorum returns, and another node takes the lease: the rule gets four more minutes to
-    // resend its alert.
+    // The quorum returns, and another node takes the alerting lease: the alerting rule gets four
+    // more minutes to resend its alert before the alert expires.
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
     harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 50 * MINUTE);
     assert_eq!(harness.expire_and_list_firing_alerts(54, Some(50)), "Rule");
@@ -544,23 +544,23 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
 #[test]
 fn rule_alert_resolves_immediately_even_without_quorum() {
     let mut harness = new_notification_test_harness();
-    harness.state.insert_alerts(&harness.config, vec![resent_alert("Rule", Expiry::Held, 0, 4)], START);
+    harness.state.insert_alerts(&harness.config, vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4)], START);
     harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
     assert_eq!(harness.expire_and_list_firing_alerts(9, None), "");
 }
 
 #[test]
-fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
+fn alert_resends_are_not_persisted_but_alerts_survive_a_lease_takeover() {
     let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     let mut writes = Vec::new();
     for minute in 0..100 {
         let mut alerts = vec![
-            resent_alert("Rule", Expiry::Held, minute, 4),
-            resent_alert("Posted", Expiry::Unknown, minute, 4),
-            resent_alert("Slow", Expiry::Unknown, minute, 60),
+            build_alert_resent_at_minute("Rule", Expiry::Held, minute, 4),
+            build_alert_resent_at_minute("Posted", Expiry::Unknown, minute, 4),
+            build_alert_resent_at_minute("Slow", Expiry::Unknown, minute, 60),
         ];
-        alerts.extend((minute < 10).then(|| resent_alert("Gone", Expiry::Unknown, minute, 4)));
+        alerts.extend((minute < 10).then(|| build_alert_resent_at_minute("Gone", Expiry::Unknown, minute, 4)));
 
         harness.state.insert_alerts(&harness.config, alerts, START + minute * MINUTE);
         harness.expire_and_list_firing_alerts(minute, None);
@@ -583,7 +583,7 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
 
     let changed = Alert {
         annotations: Labels::empty().with_label("a", "b"),
-        ..resent_alert("Rule", Expiry::Held, 99, 4)
+        ..build_alert_resent_at_minute("Rule", Expiry::Held, 99, 4)
     };
     harness.state.insert_alerts(&harness.config, vec![changed], START + 99 * MINUTE);
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
@@ -596,7 +596,7 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
 }
 
 #[test]
-fn records_without_an_expiry_field_expire_by_ends_at() {
+fn persisted_alerts_without_an_expiry_field_expire_by_ends_at() {
     let record = |name: &str, updated_at: i64, ends_at: i64| {
         let updated_at = START + updated_at * MINUTE;
         let ends_at = START + ends_at * MINUTE;
@@ -612,7 +612,7 @@ fn records_without_an_expiry_field_expire_by_ends_at() {
 }
 
 #[test]
-fn resolved_alerts_are_evicted_and_small_tenants_have_a_reserve() {
+fn full_alert_table_evicts_resolved_alerts_and_reserves_room_for_small_tenants() {
     let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=Known severity=critical"]);
     harness.flush_at_minute(1);

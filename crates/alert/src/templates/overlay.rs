@@ -8,7 +8,7 @@ const RFC3339: &str = "2006-01-02T15:04:05Z07:00";
 
 /// Returns the template data `derived`, with each value replaced by the corresponding value of
 /// `payload` if their types match.
-pub(super) fn override_with_webhook_payload(derived: &Value, payload: &Json) -> Value {
+pub(super) fn override_template_data_with_webhook_payload(derived: &Value, payload: &Json) -> Value {
     match (derived, payload) {
         (Value::Text(_), Json::String(text)) => Value::new_text(text),
         (Value::Time(time), Json::String(text)) => {
@@ -23,12 +23,12 @@ pub(super) fn override_with_webhook_payload(derived: &Value, payload: &Json) -> 
             list.items
                 .iter()
                 .zip(items)
-                .map(|(item, payload_item)| override_with_webhook_payload(item, payload_item))
+                .map(|(item, payload_item)| override_template_data_with_webhook_payload(item, payload_item))
                 .collect(),
         ),
         (Value::Struct(record), Json::Object(_)) => {
             let fields = record.fields.iter().map(|field| {
-                (field.name, field.json, override_with_webhook_payload(&field.value, &payload[field.json]))
+                (field.name, field.json, override_template_data_with_webhook_payload(&field.value, &payload[field.json]))
             });
             Value::new_struct(record.kind, fields.collect())
         }

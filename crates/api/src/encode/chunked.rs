@@ -5,8 +5,8 @@ use model::number;
 use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
-    ELEMENT_BYTES, push_json_array, push_json_string, push_missing_regions, push_sample, push_sample_value,
-    push_series, push_timestamp, push_unsigned, push_warnings_and_infos,
+    ELEMENT_BYTES, push_json_array, push_json_string, push_missing_regions, push_vector_sample_json, push_sample_value,
+    push_matrix_series_json, push_timestamp, push_unsigned, push_warnings_and_infos,
 };
 
 /// Encodes a response body in chunks.
@@ -64,7 +64,7 @@ impl ResultEncoder {
 
         let mut tail = String::new();
         if let Some(stats) = stats {
-            push_query_stats(&mut tail, stats);
+            push_query_stats_json(&mut tail, stats);
         }
         tail.push('}');
         push_warnings_and_infos(&mut tail, warnings, infos);
@@ -112,7 +112,7 @@ impl ChunkedEncoder for ResultEncoder {
             RemainingResult::Vector(samples) => {
                 for sample in samples {
                     comma(&mut self.has_started, out);
-                    push_sample(out, &sample);
+                    push_vector_sample_json(out, &sample);
                     if out.len() >= target {
                         return false;
                     }
@@ -122,7 +122,7 @@ impl ChunkedEncoder for ResultEncoder {
             RemainingResult::Matrix(matrix) => {
                 for series in matrix {
                     comma(&mut self.has_started, out);
-                    push_series(out, &series);
+                    push_matrix_series_json(out, &series);
                     if out.len() >= target {
                         return false;
                     }
@@ -191,7 +191,7 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for List
     }
 }
 
-fn push_query_stats(out: &mut String, stats: &QueryStats) {
+fn push_query_stats_json(out: &mut String, stats: &QueryStats) {
     let timings = &stats.timings;
     out.push_str(r#","stats":{"timings":{"#);
     let fields = [
@@ -208,7 +208,7 @@ fn push_query_stats(out: &mut String, stats: &QueryStats) {
         }
         push_json_string(out, name);
         out.push(':');
-        number::push_api_float(out, seconds);
+        number::append_float_in_api_format(out, seconds);
     }
 
     out.push_str(r#"},"samples":{"#);
@@ -299,14 +299,14 @@ mod tests {
     use query::{Point, SampleValue};
 
     use super::*;
-    use crate::encode::tests::encode_to_string;
+    use crate::encode::tests::capture_written_string;
 
     #[test]
-    fn list_encoding_is_independent_of_chunk_size() {
+    fn json_list_response_is_the_same_for_every_chunk_size() {
         let encode_list = |items: &[&'static str], target| {
             let push_item = |out: &mut String, text: &&str| push_json_string(out, text);
             let mut list = ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
-            encode_to_string(|out| while !list.encode_next_chunk(out, target) {})
+            capture_written_string(|out| while !list.encode_next_chunk(out, target) {})
         };
         let envelope = |data| {
             format!(r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#)
@@ -317,7 +317,7 @@ mod tests {
         }
     }
 
-    fn encode_in_chunks(value: Value, target: usize) -> (String, usize) {
+    fn encode_query_result_in_json_chunks(value: Value, target: usize) -> (String, usize) {
         let mut encoder = ResultEncoder::new(value, None, &["w".into()], &[]);
         let mut whole = String::new();
         let mut chunk_count = 0;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn result_encoding_is_independent_of_chunk_size() {
+    fn json_query_response_is_the_same_for_every_chunk_size() {
         let labels = |job: &str| Labels::from_pairs([("__name__", "up"), ("job", job)]).unwrap();
         let series = |job: &str| Series {
             labels: labels(job),
@@ -348,24 +348,24 @@ mod tests {
             r#"]},"warnings":["w"]}"#
         );
 
-        assert_eq!(encode_in_chunks(matrix(), 1 << 20), (expected.to_owned(), 1));
-        assert_eq!(encode_in_chunks(matrix(), 1), (expected.to_owned(), 3));
+        assert_eq!(encode_query_result_in_json_chunks(matrix(), 1 << 20), (expected.to_owned(), 1));
+        assert_eq!(encode_query_result_in_json_chunks(matrix(), 1), (expected.to_owned(), 3));
 
         let sample = Sample { labels: labels("a"), timestamp: 5, value: SampleValue::Float(2.0) };
         assert_eq!(
-            encode_in_chunks(Value::Vector(vec![sample]), 1 << 20).0,
+            encode_query_result_in_json_chunks(Value::Vector(vec![sample]), 1 << 20).0,
             r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{"__name__":"up","job":"a"},"value":[0.005,"2"]}]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode_in_chunks(Value::Scalar(Point { timestamp: 0, value: 2.0 }), 1).0,
+            encode_query_result_in_json_chunks(Value::Scalar(Point { timestamp: 0, value: 2.0 }), 1).0,
             r#"{"status":"success","data":{"resultType":"scalar","result":[0,"2"]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode_in_chunks(Value::Matrix(Vec::new()), 1).0,
+            encode_query_result_in_json_chunks(Value::Matrix(Vec::new()), 1).0,
             r#"{"status":"success","data":{"resultType":"matrix","result":[]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode_in_chunks(Value::String("x\"".into(), 1_000), 1).0,
+            encode_query_result_in_json_chunks(Value::String("x\"".into(), 1_000), 1).0,
             r#"{"status":"success","data":{"resultType":"string","result":[1,"x\""]},"warnings":["w"]}"#
         );
     }

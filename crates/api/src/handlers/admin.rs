@@ -34,15 +34,16 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
     let regions = state.federation.regions();
     if selectors.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
         if state.federation.local_region() == LocalRegion::Unknown {
-            // Probing the regions reveals which of them is this cluster.
+            // Probe the configured regions to find out which of them is this cluster.
             futures::future::join_all(
                 regions.iter().map(|region| region.link.probe_region_endpoints(&tenant)),
             )
             .await;
         }
         let local = match state.federation.local_region() {
-            // Treat an unnamed cluster as one whose region name is unknown: another frontend may
-            // list it under exactly the name that the selector excludes.
+            // If this cluster has no region name, treat its name as unknown rather than as absent:
+            // another query frontend may list the cluster under the very region name that the
+            // deletion's selector excludes.
             LocalRegion::Unnamed => LocalRegion::Unknown,
             local => local,
         };

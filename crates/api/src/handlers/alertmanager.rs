@@ -33,22 +33,22 @@ const ZERO_TIME: i64 = -62_135_596_800_000;
 
 /// Returns the handle to the alerts and silences of the request's tenant, or `None` if alerting is
 /// disabled in this process.
-pub(super) fn alerting_handle_for_tenant(state: &ApiState, params: &Params) -> Option<Alerting> {
+pub(super) fn tenant_alertmanager_if_enabled(state: &ApiState, params: &Params) -> Option<Alerting> {
     Some(state.rules.as_ref()?.alerting.for_tenant(params.alerting_tenant.clone()))
 }
 
-/// Returns the alerting handle for a request that changes state. Unlike
-/// [`alerting_handle_for_tenant`], fails if this process has no alerting.
-pub(super) fn require_alerting_handle(
+/// Returns the handle to the alerts and silences of the request's tenant, for a request that
+/// changes them. Fails if this process has no alerting.
+pub(super) fn require_alertmanager_for_request(
     state: &ApiState,
     request: &http::request::Parts,
 ) -> Result<Alerting, RequestRejection> {
-    require_alerting_handle_for_tenant(state, alerting_tenant(request, state)?)
+    require_alertmanager_for_tenant(state, alerting_tenant(request, state)?)
 }
 
-/// Returns the alerting handle for `tenant`, or for all tenants with `None`. Fails if this process
-/// has no alerting.
-pub(super) fn require_alerting_handle_for_tenant(
+/// Returns the handle to the alerts and silences of `tenant`, or of all tenants with `None`. Fails
+/// if this process has no alerting.
+pub(super) fn require_alertmanager_for_tenant(
     state: &ApiState,
     tenant: Option<TenantId>,
 ) -> Result<Alerting, RequestRejection> {
@@ -62,7 +62,7 @@ pub(super) fn require_alerting_handle_for_tenant(
 
 /// Returns the value of a boolean parameter that defaults to true. An unrecognized value means
 /// false.
-pub(crate) fn bool_param_or_true(params: &Params, name: &str) -> bool {
+pub(crate) fn parse_bool_param_defaulting_to_true(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
     let true_values = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
     true_values.contains(&text.as_str())
@@ -104,9 +104,9 @@ impl AlertFilter {
             RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"))
         };
         Ok(Self {
-            active: bool_param_or_true(params, "active"),
-            silenced: bool_param_or_true(params, "silenced"),
-            inhibited: bool_param_or_true(params, "inhibited"),
+            active: parse_bool_param_defaulting_to_true(params, "active"),
+            silenced: parse_bool_param_defaulting_to_true(params, "silenced"),
+            inhibited: parse_bool_param_defaulting_to_true(params, "inhibited"),
             filter: parse_matchers_param(params, "filter").map_err(RequestRejection::bad_request)?,
             receiver,
             receiver_labels: parse_matchers_param(params, "receiver_matchers").map_err(to_rejection)?,
@@ -198,7 +198,7 @@ pub(crate) async fn list_alerts(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
-    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+    let Some(alerting) = tenant_alertmanager_if_enabled(&state, &params) else {
         return Ok(json_response("[]".into()));
     };
     let snapshot = alerting.snapshot_firing_alerts().await;
@@ -233,8 +233,8 @@ pub(crate) async fn list_alert_groups(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
-    let muted = bool_param_or_true(&params, "muted");
-    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+    let muted = parse_bool_param_defaulting_to_true(&params, "muted");
+    let Some(alerting) = tenant_alertmanager_if_enabled(&state, &params) else {
         return Ok(json_response("[]".into()));
     };
     let snapshot = alerting.snapshot_firing_alerts().await;
@@ -263,7 +263,7 @@ pub(crate) async fn list_receivers(
     let to_rejection =
         |error| RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"));
     let matchers = parse_matchers_param(&params, "receiver_matchers").map_err(to_rejection)?;
-    let mut receivers = alerting_handle_for_tenant(&state, &params)
+    let mut receivers = tenant_alertmanager_if_enabled(&state, &params)
         .as_ref()
         .map(Alerting::list_receivers)
         .unwrap_or_default();
@@ -283,7 +283,7 @@ pub(crate) async fn list_receivers(
 /// Returns Alertmanager's status: the version information and the configuration, with secrets
 /// masked.
 pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: Params) -> Response {
-    let config = alerting_handle_for_tenant(&state, &params)
+    let config = tenant_alertmanager_if_enabled(&state, &params)
         .as_ref()
         .map(Alerting::masked_config_yaml)
         .unwrap_or_default();

@@ -10,7 +10,7 @@ use axum::routing::post;
 use http::StatusCode;
 use model::seam::BackupSource;
 
-use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_param};
+use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_query_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::http::body::{read_body_limited, success_response};
@@ -23,7 +23,7 @@ const MAX_KNOWN_HASHES_BYTES: usize = 16 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
-    const GROUP: &[Parameter] = &[required_param("group", "0")];
+    const GROUP: &[Parameter] = &[required_query_param("group", "0")];
     table
         .with_access_scope(AccessScope::Node)
         .add_route(
@@ -32,7 +32,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             &[],
             ResponseMedia::Json,
             "The Raft groups that a backup exports (--web.enable-admin-api)",
-            post(serve_backup_plan),
+            post(serve_raft_groups_to_back_up),
         )
         .add_route(
             "/api/v1/admin/tsdb/backup/export",
@@ -53,13 +53,13 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
         )
 }
 
-fn require_backup_source(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
+fn authorize_and_get_backup_exporter(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
     super::admin::require_admin_api(state)?;
     state.storage.backup_source().ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
-async fn serve_backup_plan(State(state): SharedState) -> Result<Response, ApiError> {
-    let plan = require_backup_source(&state)?.backup_plan().await?;
+async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Response, ApiError> {
+    let plan = authorize_and_get_backup_exporter(&state)?.fetch_cluster_identity_and_raft_groups().await?;
     Ok(success_response(|out| {
         *out += &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
     }))
@@ -74,7 +74,7 @@ async fn export_raft_group(
     url: http::Uri,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let source = require_backup_source(&state)?;
+    let source = authorize_and_get_backup_exporter(&state)?;
     let group = Params::from_url(&url)?
         .get("group")
         .parse()
@@ -85,7 +85,7 @@ async fn export_raft_group(
     };
 
     let pieces =
-        source.export_group(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect()).await?;
+        source.export_raft_group_snapshot(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect()).await?;
     tracing::info!(group, "exporting a group for a backup");
 
     let frames = futures::stream::unfold(Some(pieces), |pieces| async {
@@ -104,6 +104,6 @@ async fn export_raft_group(
 }
 
 async fn record_backup_completion(State(state): SharedState) -> Result<Response, ApiError> {
-    require_backup_source(&state)?.record_manual_backup().await?;
+    authorize_and_get_backup_exporter(&state)?.record_manual_backup().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

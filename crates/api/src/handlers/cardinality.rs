@@ -12,7 +12,7 @@ use axum::routing::get;
 use model::seam::{CardinalityReport, CardinalityRequest};
 use model::{Matcher, TimeRange};
 
-use crate::endpoints::{GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, required_param};
+use crate::endpoints::{GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, required_query_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::params::Params;
@@ -23,21 +23,21 @@ const DAY_MS: i64 = 86_400_000;
 /// Both are as in Mimir.
 const DEFAULT_AND_MAX_ROWS: (usize, usize) = (20, 500);
 
-const SELECTOR: Parameter = optional_param("selector", "up");
-const METHOD: Parameter = optional_param("count_method", "active");
-const LIMIT: Parameter = optional_param("limit", "20");
+const SELECTOR: Parameter = optional_query_param("selector", "up");
+const METHOD: Parameter = optional_query_param("count_method", "active");
+const LIMIT: Parameter = optional_query_param("limit", "20");
 const LABEL_NAMES_PARAMS: &[Parameter] = &[SELECTOR, METHOD, LIMIT];
-const LABEL_VALUES_PARAMS: &[Parameter] = &[required_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
-const ACTIVE_SERIES_PARAMS: &[Parameter] = &[required_param("selector", "up")];
+const LABEL_VALUES_PARAMS: &[Parameter] = &[required_query_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
+const ACTIVE_SERIES_PARAMS: &[Parameter] = &[required_query_param("selector", "up")];
 const EXPLORER_PARAMS: &[Parameter] = &[
     SELECTOR,
-    optional_param("date", "2026-01-31"),
-    optional_param("label", "pod"),
-    optional_param("sort", "growth"),
+    optional_query_param("date", "2026-01-31"),
+    optional_query_param("label", "pod"),
+    optional_query_param("sort", "growth"),
     LIMIT,
 ];
 const READ_STATS_PARAMS: &[Parameter] =
-    &[optional_param("le", "0"), optional_param("match_pattern", "node_"), LIMIT];
+    &[optional_query_param("le", "0"), optional_query_param("match_pattern", "node_"), LIMIT];
 
 pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
     let rows = [
@@ -45,13 +45,13 @@ pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
             "cardinality/label_names",
             LABEL_NAMES_PARAMS,
             "Label names by their number of values, as in Mimir",
-            get(mimir::label_names_cardinality).post(mimir::label_names_cardinality),
+            get(mimir::serve_label_names_cardinality).post(mimir::serve_label_names_cardinality),
         ),
         (
             "cardinality/label_values",
             LABEL_VALUES_PARAMS,
             "Label values by their number of series, as in Mimir",
-            get(mimir::label_values_cardinality).post(mimir::label_values_cardinality),
+            get(mimir::serve_label_values_cardinality).post(mimir::serve_label_values_cardinality),
         ),
         (
             "cardinality/active_series",
@@ -63,7 +63,7 @@ pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
             "cardinality/active_native_histogram_metrics",
             ACTIVE_SERIES_PARAMS,
             "Bucket counts of active native histograms, as in Mimir",
-            get(mimir::active_histogram_metrics).post(mimir::active_histogram_metrics),
+            get(mimir::serve_active_histogram_metrics).post(mimir::serve_active_histogram_metrics),
         ),
         (
             "status/cardinality",
@@ -147,7 +147,7 @@ async fn count_series(state: &ApiState, request: CardinalityRequest) -> Result<C
 }
 
 /// Returns the `limit` names with the highest rank, in descending order. Ties are ordered by name.
-fn select_top_ranked_names<'n, R: Ord>(
+fn top_names_by_descending_rank<'n, R: Ord>(
     ranked: impl Iterator<Item = (&'n str, R)>,
     limit: usize,
 ) -> Vec<(&'n str, R)> {

@@ -12,55 +12,55 @@ use crate::http::body::success_response;
 use crate::params::Params;
 use crate::state::{RecoverRequest, SharedState};
 
-fn push_node_id(out: &mut String, node: NodeId) {
+fn push_node_id_json(out: &mut String, node: NodeId) {
     push_json_string(out, &format!("{:016x}", node.0));
 }
 
-fn push_bool_field(out: &mut String, name: &str, flag: bool) {
+fn push_json_bool_field(out: &mut String, name: &str, flag: bool) {
     out.push_str(&format!(",\"{name}\":{flag}"));
 }
 
-fn push_string_field(out: &mut String, name: &str, text: &str) {
+fn push_json_string_field(out: &mut String, name: &str, text: &str) {
     out.push_str(&format!(",\"{name}\":"));
     push_json_string(out, text);
 }
 
-fn push_number_field(out: &mut String, name: &str, number: u64) {
+fn push_json_number_field(out: &mut String, name: &str, number: u64) {
     out.push_str(&format!(",\"{name}\":"));
     push_unsigned(out, number);
 }
 
-fn push_member_status(out: &mut String, member: &MemberStatus) {
+fn push_member_status_json(out: &mut String, member: &MemberStatus) {
     out.push_str("{\"node\":");
-    push_node_id(out, member.node);
-    push_string_field(out, "name", &member.name);
-    push_string_field(out, "zone", &member.zone);
-    push_string_field(out, "address", &member.address);
-    push_bool_field(out, "answers", member.is_reachable);
-    push_bool_field(out, "metaVoter", member.meta_voter);
-    push_bool_field(out, "metaLeader", member.meta_leader);
-    push_number_field(out, "replicas", member.replicas as u64);
-    push_number_field(out, "leads", member.led_shards as u64);
-    push_bool_field(out, "stores", member.is_storage_node);
-    push_bool_field(out, "drained", member.drained);
-    push_bool_field(out, "diskFull", member.disk_full);
+    push_node_id_json(out, member.node);
+    push_json_string_field(out, "name", &member.name);
+    push_json_string_field(out, "zone", &member.zone);
+    push_json_string_field(out, "address", &member.address);
+    push_json_bool_field(out, "answers", member.is_reachable);
+    push_json_bool_field(out, "metaVoter", member.meta_voter);
+    push_json_bool_field(out, "metaLeader", member.meta_leader);
+    push_json_number_field(out, "replicas", member.replicas as u64);
+    push_json_number_field(out, "leads", member.led_shards as u64);
+    push_json_bool_field(out, "stores", member.is_storage_node);
+    push_json_bool_field(out, "drained", member.drained);
+    push_json_bool_field(out, "diskFull", member.disk_full);
 
     out.push_str(",\"drift\":");
     push_json_array(out, &member.drift, |out, (key, node_value, cluster_value)| {
         out.push_str("{\"setting\":");
         push_json_string(out, key);
-        push_string_field(out, "node", node_value);
-        push_string_field(out, "cluster", cluster_value);
+        push_json_string_field(out, "node", node_value);
+        push_json_string_field(out, "cluster", cluster_value);
         out.push('}');
     });
     out.push('}');
 }
 
-fn push_replica_status(out: &mut String, replica: &ReplicaStatus) {
+fn push_replica_status_json(out: &mut String, replica: &ReplicaStatus) {
     out.push_str("{\"replica\":");
     push_unsigned(out, replica.replica.0);
     out.push_str(",\"node\":");
-    push_node_id(out, replica.node);
+    push_node_id_json(out, replica.node);
 
     let view = replica.view.unwrap_or_default();
     let state = match replica.view {
@@ -73,34 +73,34 @@ fn push_replica_status(out: &mut String, replica: &ReplicaStatus) {
         Some(_) => "catching up",
     };
 
-    push_string_field(out, "state", state);
-    push_number_field(out, "applied", view.applied);
-    push_number_field(out, "lag", replica.lag);
-    push_bool_field(out, "leaving", replica.leaving);
+    push_json_string_field(out, "state", state);
+    push_json_number_field(out, "applied", view.applied);
+    push_json_number_field(out, "lag", replica.lag);
+    push_json_bool_field(out, "leaving", replica.leaving);
     out.push('}');
 }
 
-fn push_shard_status(out: &mut String, shard: &ShardStatus) {
+fn push_shard_status_json(out: &mut String, shard: &ShardStatus) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(shard.shard.0));
     out.push_str(",\"leader\":");
     match shard.leader {
-        Some(node) => push_node_id(out, node),
+        Some(node) => push_node_id_json(out, node),
         None => out.push_str("null"),
     }
-    push_number_field(out, "missing", shard.missing as u64);
+    push_json_number_field(out, "missing", shard.missing as u64);
     out.push_str(",\"replicas\":");
-    push_json_array(out, &shard.replicas, push_replica_status);
+    push_json_array(out, &shard.replicas, push_replica_status_json);
     out.push('}');
 }
 
-fn push_move_status(out: &mut String, status: &MoveStatus) {
+fn push_replica_move_status_json(out: &mut String, status: &MoveStatus) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(status.shard.0));
-    push_string_field(out, "from", &status.from);
-    push_string_field(out, "to", &status.to);
-    push_number_field(out, "bytes", status.bytes);
-    push_number_field(out, "total", status.total);
+    push_json_string_field(out, "from", &status.from);
+    push_json_string_field(out, "to", &status.to);
+    push_json_number_field(out, "bytes", status.bytes);
+    push_json_number_field(out, "total", status.total);
     out.push_str(",\"secondsLeft\":");
     match status.seconds_left {
         Some(seconds) => push_unsigned(out, seconds),
@@ -109,22 +109,22 @@ fn push_move_status(out: &mut String, status: &MoveStatus) {
     out.push('}');
 }
 
-fn push_cluster_status(out: &mut String, status: &ClusterStatus, notes: &[String]) {
+fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[String]) {
     out.push_str("{\"name\":");
     push_json_string(out, &status.name);
-    push_string_field(out, "id", &format!("{:016x}", status.id));
-    push_string_field(out, "node", &format!("{:016x}", status.node.0));
-    push_string_field(out, "waitsFor", &status.waits_for);
+    push_json_string_field(out, "id", &format!("{:016x}", status.id));
+    push_json_string_field(out, "node", &format!("{:016x}", status.node.0));
+    push_json_string_field(out, "waitsFor", &status.waits_for);
     out.push_str(",\"notes\":");
     push_json_strings(out, notes);
 
     let without_leader = status.shards.iter().filter(|shard| shard.leader.is_none()).count();
-    push_number_field(out, "shardsWithoutLeader", without_leader as u64);
+    push_json_number_field(out, "shardsWithoutLeader", without_leader as u64);
     let under_replicated = status.shards.iter().filter(|shard| shard.missing > 0).count();
-    push_number_field(out, "underReplicatedShards", under_replicated as u64);
-    push_string_field(out, "scrub", &status.scrub);
+    push_json_number_field(out, "underReplicatedShards", under_replicated as u64);
+    push_json_string_field(out, "scrub", &status.scrub);
 
-    push_number_field(out, "settingsVersion", status.settings_version);
+    push_json_number_field(out, "settingsVersion", status.settings_version);
     out.push_str(",\"settings\":{");
     for (index, (key, value)) in status.settings.iter().enumerate() {
         if index > 0 {
@@ -136,11 +136,11 @@ fn push_cluster_status(out: &mut String, status: &ClusterStatus, notes: &[String
     }
 
     out.push_str("},\"members\":");
-    push_json_array(out, &status.members, push_member_status);
+    push_json_array(out, &status.members, push_member_status_json);
     out.push_str(",\"moves\":");
-    push_json_array(out, &status.moves, push_move_status);
+    push_json_array(out, &status.moves, push_replica_move_status_json);
     out.push_str(",\"shards\":");
-    push_json_array(out, &status.shards, push_shard_status);
+    push_json_array(out, &status.shards, push_shard_status_json);
     out.push('}');
 }
 
@@ -149,7 +149,7 @@ fn push_cluster_status(out: &mut String, status: &ClusterStatus, notes: &[String
 pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
     let status = state.cluster.cluster_status().await;
     let notes = state.cluster.admin_status_notices();
-    success_response(|out| push_cluster_status(out, &status, &notes))
+    success_response(|out| push_cluster_status_json(out, &status, &notes))
 }
 
 fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
@@ -259,16 +259,16 @@ pub(crate) async fn rebalance_replicas(
     let moves = state.cluster.rebalance_replicas(params.parse_bool_flag("dry_run")?).await?;
     Ok(success_response(|out| {
         out.push_str("{\"moves\":");
-        push_json_array(out, &moves, push_planned_move);
+        push_json_array(out, &moves, push_planned_replica_move_json);
         out.push('}');
     }))
 }
 
-fn push_planned_move(out: &mut String, planned: &PlannedMove) {
+fn push_planned_replica_move_json(out: &mut String, planned: &PlannedMove) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(planned.shard.0));
-    push_string_field(out, "from", &planned.from);
-    push_string_field(out, "to", &planned.to);
-    push_number_field(out, "bytes", planned.bytes);
+    push_json_string_field(out, "from", &planned.from);
+    push_json_string_field(out, "to", &planned.to);
+    push_json_number_field(out, "bytes", planned.bytes);
     out.push('}');
 }

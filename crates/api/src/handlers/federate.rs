@@ -14,7 +14,7 @@ use query::{QueryError, RawSelection};
 
 use crate::error::ApiError;
 use crate::http::offload::run_on_query_thread;
-use crate::http::response_memory::hold_query_memory;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::parse_query_options;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
@@ -65,11 +65,11 @@ async fn build_federate_response(
     if !selections.is_empty() {
         series = state
             .frontend
-            .select_raw_samples("federate", selections, &options, series, record_latest_sample)
+            .select_raw_samples("federate", selections, &options, series, record_latest_sample_for_federate)
             .await?;
     }
 
-    let external = external_labels(state);
+    let external = external_labels_for_federate(state);
     let text = run_on_query_thread(move || {
         for ((name, labels), (timestamp, newest)) in series {
             let series_labels = labels.iter().filter(|(label, _)| *label != model::METRIC_NAME);
@@ -85,12 +85,12 @@ async fn build_federate_response(
         }
         exposition.finish()
     });
-    hold_query_memory(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
+    hold_query_memory_until_response_sent(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
 }
 
 /// Returns the sorted external labels. They include an empty `instance` by default, so that the
 /// scraper does not add its own.
-fn external_labels(state: &ApiState) -> BTreeMap<String, String> {
+fn external_labels_for_federate(state: &ApiState) -> BTreeMap<String, String> {
     let labels = (state.external_labels)();
     let mut sorted: BTreeMap<String, String> =
         labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -100,7 +100,7 @@ fn external_labels(state: &ApiState) -> BTreeMap<String, String> {
 
 /// Records the latest sample of a series, unless it is a staleness marker. Returns the bytes to
 /// charge to the query's memory budget.
-fn record_latest_sample(
+fn record_latest_sample_for_federate(
     series: &mut FederatedSeries,
     _: usize,
     data: &SeriesData,

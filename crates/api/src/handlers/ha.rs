@@ -33,7 +33,7 @@ struct HaPairView {
 }
 
 /// Encodes the status of a node's HA pairs as JSON, to be sent to another node.
-pub fn export_ha_pairs(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
+pub fn encode_ha_pair_statuses_as_json(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
     let view = |status: HaPairStatus| HaPairView {
         tenant: status.tenant.to_string(),
         pair: status.pair.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),

@@ -86,8 +86,8 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
     let mut retention = info.retention.clone();
     let mut oldest = info.retention_floor;
     if let Some((_, time_ms)) = info.tenant_retentions.iter().find(|(owner, _)| *owner == tenant) {
-        // Retention rules that precede the tenant's catch-all rule may keep some series longer;
-        // those after it never apply.
+        // The first matching retention rule applies. Rules that precede the tenant's catch-all rule
+        // may therefore keep some series longer, and those after it never apply.
         let applicable =
             tenant_rules.split_inclusive(|(matchers, _)| matchers.is_empty()).next().unwrap_or_default();
         retention = model::time::format_duration(*time_ms);
@@ -108,12 +108,12 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
 async fn import_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
     let (series, skipped) =
-        visit_stored_samples(&state, &tenant, series, 0, import::remove_stored_samples).await?;
-    check_import_space(&state, &series).await?;
+        visit_stored_samples_of_imported_series(&state, &tenant, series, 0, import::drop_already_stored_samples_from_import).await?;
+    check_disk_space_for_import(&state, &series).await?;
 
     let mut written = 0;
     let mut rejected: BTreeMap<&str, (u64, String)> = BTreeMap::new();
-    for slice in split_into_time_slices(&series) {
+    for slice in split_import_into_time_ranges(&series) {
         let mut batch = WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
         for imported in &series {
             import::append_samples_to_write_batch(&mut batch, &imported.data, slice);
@@ -142,7 +142,7 @@ async fn import_samples(State(state): SharedState, request: Request) -> Result<R
 }
 
 /// Fails if storing `series` could make `retention-size` delete history.
-async fn check_import_space(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
+async fn check_disk_space_for_import(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
     let Some(check) = &state.import_space else { return Ok(()) };
     let unstored = series.iter().filter(|imported| !imported.data.timestamps.is_empty());
     // Estimate the disk size as half the memory size: timestamps always compress well, but values
@@ -158,7 +158,7 @@ async fn compute_stored_sample_checksums(
 ) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
     let digest = |series: &mut Series, stored: &SeriesData| Digest::from_samples(stored, series.range);
-    let (_, digests) = visit_stored_samples(&state, &tenant, series, 0, digest).await?;
+    let (_, digests) = visit_stored_samples_of_imported_series(&state, &tenant, series, 0, digest).await?;
     let digests = digests.into_iter().map(Option::unwrap_or_default);
     // The checksum is sent as a hex string, because JSON readers round numbers of more than 53
     // bits.
@@ -174,11 +174,11 @@ async fn compare_imported_with_stored_samples(
 ) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
     let compare =
-        |series: &mut Series, stored: &SeriesData| import::compare_with_stored_samples(series, stored);
-    let (series, results) = visit_stored_samples(&state, &tenant, series, LOOKBACK_MS, compare).await?;
+        |series: &mut Series, stored: &SeriesData| import::compare_import_with_stored_samples(series, stored);
+    let (series, results) = visit_stored_samples_of_imported_series(&state, &tenant, series, LOOKBACK_MS, compare).await?;
     let results = series.iter().zip(results).map(|(series, result)| {
         let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
-            result.unwrap_or_else(|| import::compare_with_stored_samples(series, &SeriesData::default()));
+            result.unwrap_or_else(|| import::compare_import_with_stored_samples(series, &SeriesData::default()));
         json!({
             "identical": identical, "conflicting": conflicting, "covered": covered, "missing": missing, "extra": extra,
             "firstMissing": first_missing, "firstOther": first_other,
@@ -202,8 +202,8 @@ async fn read_import_batch(
     )?;
 
     let decode = move || {
-        let body = snappy::decompress(&compressed, limits.max_bytes);
-        body.and_then(|body| import::decode(&body, &limits))
+        let body = snappy::decompress_snappy_block(&compressed, limits.max_bytes);
+        body.and_then(|body| import::decode_import_request(&body, &limits))
             .map_err(|error| ApiError::from_decode_error(&error))
     };
     let series = state.write_permits.decode_on_blocking_thread(decode).await?;
@@ -215,7 +215,7 @@ async fn read_import_batch(
 
 /// Calls `visit` for each of `series` that has stored samples, with the stored samples up to
 /// `extra_ms` after the end of its time range.
-async fn visit_stored_samples<T: Send + 'static>(
+async fn visit_stored_samples_of_imported_series<T: Send + 'static>(
     state: &ApiState,
     tenant: &TenantId,
     series: Vec<Series>,
@@ -260,13 +260,13 @@ fn build_matchers_covering_series(series: &[Series]) -> Result<Vec<Matcher>, Api
     });
     let matcher = |(name, values): (&str, BTreeSet<&str>)| match values.first() {
         Some(only) if values.len() == 1 => Ok(Matcher::equal(name, *only)),
-        _ => Matcher::new(name, MatchOp::Regex, regex_for_values(&values)),
+        _ => Matcher::new(name, MatchOp::Regex, build_regex_matching_values(&values)),
     };
     common.map(matcher).collect::<Result<_, _>>().map_err(|error| ApiError::bad_data(error.to_string()))
 }
 
 /// Returns a regular expression that matches exactly `values`.
-fn regex_for_values(values: &BTreeSet<&str>) -> String {
+fn build_regex_matching_values(values: &BTreeSet<&str>) -> String {
     let mut pattern = String::new();
     for value in values {
         for character in value.chars() {
@@ -284,7 +284,7 @@ fn regex_for_values(values: &BTreeSet<&str>) -> String {
 /// Splits the time range of `series` into consecutive ranges of about [`SLICE_SAMPLES`] samples.
 /// Storage keeps the samples of a target in rows, so a write should have all of a target's series
 /// for a short time, not a few of them for a long time.
-fn split_into_time_slices(series: &[Series]) -> Vec<TimeRange> {
+fn split_import_into_time_ranges(series: &[Series]) -> Vec<TimeRange> {
     let first = series.iter().filter_map(|imported| imported.data.timestamps.first()).min();
     let Some((first, last)) =
         first.zip(series.iter().filter_map(|imported| imported.data.timestamps.last()).max())
@@ -294,8 +294,8 @@ fn split_into_time_slices(series: &[Series]) -> Vec<TimeRange> {
     let count =
         series.iter().map(|imported| imported.data.timestamps.len()).sum::<usize>().div_ceil(SLICE_SAMPLES)
             as i128;
-    // `first - 1` is a valid timestamp, because decoding has checked that every timestamp is
-    // greater than the exclusive start of its series' time range.
+    // `first - 1` cannot underflow, because decoding the request has checked that every timestamp
+    // is greater than the exclusive start of its series' time range.
     let after = i128::from(*first) - 1;
     let length = i128::from(*last) - i128::from(*first) + 1;
     let bound = |slice: i128| (after + length * slice / count) as i64;

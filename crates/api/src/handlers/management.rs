@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use formats::negotiate::{ExpositionFormat, content_type, negotiate_text_format};
+use formats::negotiate::{ExpositionFormat, exposition_content_type, negotiate_text_format};
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::registry::Registry;
 
@@ -48,7 +48,7 @@ pub(crate) async fn request_shutdown(State(state): SharedState) -> Response {
     "Requesting termination... Goodbye!".into_response()
 }
 
-pub(crate) async fn reject_non_post_or_put() -> Response {
+pub(crate) async fn reject_method_other_than_post_or_put() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST, PUT")], "Only POST or PUT requests allowed")
         .into_response()
 }
@@ -75,7 +75,7 @@ pub fn encode_own_metrics(
     if format != ExpositionFormat::OpenMetrics {
         text = to_prometheus_text(&text);
     }
-    Ok((content_type(format), text))
+    Ok((exposition_content_type(format), text))
 }
 
 pub(crate) async fn get_version(State(state): SharedState) -> Response {

@@ -16,7 +16,7 @@ use crate::encode::{push_json_array, push_json_string};
 use crate::http::body::{Uncompressed, success_response};
 use crate::state::SharedState;
 
-fn push_notification_json(out: &mut String, notification: &Notification) {
+fn push_web_ui_banner_json(out: &mut String, notification: &Notification) {
     out.push_str(r#"{"text":"#);
     push_json_string(out, &notification.text);
     out.push_str(r#","date":"#);
@@ -27,14 +27,14 @@ fn push_notification_json(out: &mut String, notification: &Notification) {
 pub(crate) async fn list_notifications(State(state): SharedState) -> Response {
     success_response(|out| {
         push_json_array(out, state.notifications.list_active_banners(), |out, n| {
-            push_notification_json(out, &n)
+            push_web_ui_banner_json(out, &n)
         })
     })
 }
 
 fn encode_server_sent_event(notification: &Notification) -> Bytes {
     let mut out = String::from("data: ");
-    push_notification_json(&mut out, notification);
+    push_web_ui_banner_json(&mut out, notification);
     out.push_str("\n\n");
     out.into()
 }

@@ -9,9 +9,9 @@ pub(crate) mod grpc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::response::{StatusCode as RpcCode, encode_error_status, encode_partial_success};
+use formats::otlp::response::{StatusCode as RpcCode, encode_otlp_error_response, encode_otlp_partial_success_response};
 use formats::otlp::{
-    Context, OtlpEncoding, Settings, TranslatedRequest, encoding_from_content_type, translate_otlp_request,
+    Context, OtlpEncoding, Settings, TranslatedRequest, otlp_encoding_from_content_type, translate_otlp_request,
 };
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -35,7 +35,7 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
     let encoding = match header_value_as_str(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
-        encoding_from_content_type(kind).map_err(|error| unsupported_media_error(error.to_string()))
+        otlp_encoding_from_content_type(kind).map_err(|error| unsupported_media_error(error.to_string()))
     }) {
         Ok(encoding) => encoding,
         Err(error) => {
@@ -54,7 +54,7 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
         Ok(body) => (StatusCode::OK.into_response(), body),
         Err(error) => {
             record_otlp_failure(&sender, &error);
-            let body = encode_error_status(encoding, grpc_code_for_error(&error), &error.message);
+            let body = encode_otlp_error_response(encoding, grpc_code_for_error(&error), &error.message);
             (error.into_text_response(), body)
         }
     };
@@ -99,7 +99,7 @@ impl OtlpMessage {
         settings: &Settings,
     ) -> Result<Option<TranslatedRequest>, ApiError> {
         let to_api_error = |error| ApiError::from_decode_error(&error);
-        let body = match self.is_gzip.then(|| gzip::decompress(&self.body, max_bytes)) {
+        let body = match self.is_gzip.then(|| gzip::decompress_gzip_with_limit(&self.body, max_bytes)) {
             None => self.body,
             Some(Err(DecodeError::TooLarge { .. })) => return Ok(None),
             Some(result) => result.map_err(to_api_error)?.into(),
@@ -134,7 +134,7 @@ async fn store_otlp_message(
     // several gzip members, the trailer covers only the last, so the reservation may have to grow.
     let received = message.body.len();
     let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
-    let declared = gzip::declared_uncompressed_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
+    let declared = gzip::uncompressed_length_from_gzip_trailer(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
     let mut reservation = state.write_permits.reserve_write_memory(
         expected as u64,
@@ -166,7 +166,7 @@ async fn store_otlp_message(
     let (rejected, text) = summarize_rejections(points, rejected, reasons, &report);
     state.metrics.otlp.samples.inc_by(report.written.samples + report.written.histograms);
     state.metrics.otlp.rejected.inc_by(rejected);
-    Ok(encode_partial_success(message.encoding, rejected, &text))
+    Ok(encode_otlp_partial_success_response(message.encoding, rejected, &text))
 }
 
 fn merge_write_reports(mut report: WriteReport, other: WriteReport) -> WriteReport {

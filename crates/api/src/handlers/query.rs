@@ -1,4 +1,4 @@
-//! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`, `format_query`,
+//! Query and label endpoints: `query`, `serve_range_query`, `series`, `labels`, label values, `metadata`, `format_query`,
 //! `parse_query`, and the table of active queries.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
 use super::region::{
-    partial_success_response, select_frontend_for_region_request, with_missing_regions_header,
+    partial_success_response, select_query_frontend_for_federated_request, with_missing_regions_header,
 };
 use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
@@ -21,9 +21,9 @@ use crate::encode::{
 };
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json_response, success_response};
-use crate::http::response_memory::hold_query_memory;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{
-    missing_regions_of, parse_query_options, parse_selectors, parse_selectors_with_error_style,
+    regions_missing_from_query_result, parse_query_options, parse_selectors, parse_selectors_with_error_style,
 };
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
@@ -34,7 +34,7 @@ const TRUNCATED: &str = "results truncated due to limit";
 /// counted.
 const MAX_ANNOTATIONS: usize = 10;
 
-pub(crate) async fn instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn serve_instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let time_ms = params.parse_time_or_default("time", state.clock.now_ms())?;
     let options = parse_query_options(&params)?;
@@ -42,20 +42,20 @@ pub(crate) async fn instant_query(State(state): SharedState, params: Params) -> 
     let timer = QueryTimer::start_timing_query(&state, &params, 0);
     let outcome = state.frontend.instant_query(text, time_ms, &options).await?;
     timer.record_query_success(outcome.stats.samples);
-    hold_query_memory(
+    hold_query_memory_until_response_sent(
         build_query_response(
             &state,
             outcome,
             text,
             limit,
             params.get("stats"),
-            &missing_regions_of(&options),
+            &regions_missing_from_query_result(&options),
         ),
         &options.memory,
     )
 }
 
-pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn serve_range_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let start = params.parse_required_time("start")?;
     let end = params.parse_required_time("end")?;
@@ -83,14 +83,14 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
     let outcome =
         state.frontend.range_query(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
     timer.record_query_success(outcome.stats.samples);
-    hold_query_memory(
+    hold_query_memory_until_response_sent(
         build_query_response(
             &state,
             outcome,
             text,
             limit,
             params.get("stats"),
-            &missing_regions_of(&options),
+            &regions_missing_from_query_result(&options),
         ),
         &options.memory,
     )
@@ -108,9 +108,9 @@ fn build_query_response(
     let (mut warnings, mut infos) = render_annotations(&annotations, text);
     warnings.extend(missing_regions.warning_messages());
     if is_empty_result(&value) {
-        infos.extend(state.federation.explain_empty_result(text));
+        infos.extend(state.federation.info_annotation_for_empty_query_result(text));
     }
-    if limit > 0 && truncate_result(&mut value, limit) {
+    if limit > 0 && truncate_query_result_to_limit(&mut value, limit) {
         warnings.push(TRUNCATED.into());
     }
     if !matches!(stats, "" | "true" | "all") {
@@ -139,7 +139,7 @@ fn is_empty_result(value: &Value) -> bool {
     }
 }
 
-fn truncate_result(value: &mut Value, limit: usize) -> bool {
+fn truncate_query_result_to_limit(value: &mut Value, limit: usize) -> bool {
     match value {
         Value::Vector(samples) if samples.len() > limit => samples.truncate(limit),
         Value::Matrix(series) if series.len() > limit => series.truncate(limit),
@@ -179,7 +179,7 @@ fn build_list_response<T>(
     if items.len() > kept {
         warnings.push(TRUNCATED.into());
     }
-    let missing = missing_regions_of(options);
+    let missing = regions_missing_from_query_result(options);
     warnings.extend(missing.warning_messages());
     let response = stream_json_response(ListEncoder::new(
         items.take(kept),
@@ -187,7 +187,7 @@ fn build_list_response<T>(
         &warnings,
         &missing.missing_region_names(),
     ));
-    hold_query_memory(with_missing_regions_header(response, &missing), &options.memory)
+    hold_query_memory_until_response_sent(with_missing_regions_header(response, &missing), &options.memory)
 }
 
 fn build_string_list_response(
@@ -292,7 +292,7 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
     }
 
     let max_families = usize::try_from(limit).unwrap_or(usize::MAX);
-    let response = partial_success_response(&missing_regions_of(&options), Vec::new(), |out| {
+    let response = partial_success_response(&regions_missing_from_query_result(&options), Vec::new(), |out| {
         out.push('{');
         for (index, (family, entries)) in families.into_iter().take(max_families).enumerate() {
             if index > 0 {
@@ -312,7 +312,7 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
         }
         out.push('}');
     });
-    hold_query_memory(response, &options.memory)
+    hold_query_memory_until_response_sent(response, &options.memory)
 }
 
 pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -341,7 +341,7 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
     let exemplars = if selectors.is_empty() {
         Vec::new()
     } else {
-        let region_frontend = select_frontend_for_region_request(&state, &params)?;
+        let region_frontend = select_query_frontend_for_federated_request(&state, &params)?;
         let frontend = region_frontend.unwrap_or(&state.frontend);
         let options = Options {
             for_frontend: region_frontend.is_some(),
@@ -350,7 +350,7 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
         };
         frontend.query_exemplars(selectors, TimeRange { after, until }, &options).await?
     };
-    hold_query_memory(stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
+    hold_query_memory_until_response_sent(stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
 }
 
 fn push_exemplars(out: &mut String, series: &SeriesExemplars) {

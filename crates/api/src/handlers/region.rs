@@ -16,11 +16,11 @@ use model::percent::query_escape;
 use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
 use serde_json::{Value, json};
 
-pub(crate) use self::handshake::validate_frontend_and_identify_cluster;
+pub(crate) use self::handshake::validate_frontend_request_and_add_cluster_id_header;
 use crate::encode::push_missing_regions;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{json_response, read_body_limited, success_response, success_with_warnings};
-use crate::http::response_memory::hold_query_memory;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, SharedState};
 
@@ -33,7 +33,7 @@ const MISSING_REGIONS_HEADER: &str = "x-isobar-missing-regions";
 /// Returns the query frontend that serves a request from a multi-region frontend. The parameter
 /// `own` selects this cluster only, and `nested` the regions of this node. Returns `None` if the
 /// request has neither.
-pub(crate) fn select_frontend_for_region_request<'s>(
+pub(crate) fn select_query_frontend_for_federated_request<'s>(
     state: &'s ApiState,
     params: &Params,
 ) -> Result<Option<&'s Frontend>, ApiError> {
@@ -43,8 +43,9 @@ pub(crate) fn select_frontend_for_region_request<'s>(
         if regions.is_empty() {
             return reject("this node was queried as a federation, but has no regions".into());
         }
-        // Rejecting nested federations rules out request cycles. Replica regions are rejected
-        // because only the frontend that has the whole query can merge them.
+        // A nested federation may not contain further federations, which rules out request cycles.
+        // Nor may it contain regions that are replicas of each other, because only the frontend
+        // that has the whole query can merge their results.
         if let Some(Region { name, .. }) =
             regions.iter().find(|region| region.is_federation || region.has_replicas)
         {
@@ -71,13 +72,13 @@ pub(crate) fn select_frontend_for_region_request<'s>(
 
 /// Serves a query from a multi-region frontend. The response is in a compact binary format; errors
 /// are plain text.
-pub(crate) async fn serve_region_query(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn serve_query_from_multi_region_frontend(State(state): SharedState, request: Request) -> Response {
     let warnings = Warnings::default();
     let memory = query::ResultMemory::default();
     let result = async {
         let (parts, body) = request.into_parts();
         let tenant = resolve_request_tenant(&parts, &state)?;
-        let frontend = select_frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?
+        let frontend = select_query_frontend_for_federated_request(&state, &Params::from_url(&parts.uri)?)?
             .unwrap_or(&state.local_frontend);
         let body = read_body_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
         Ok::<_, ApiError>(
@@ -90,15 +91,15 @@ pub(crate) async fn serve_region_query(State(state): SharedState, request: Reque
                 AppendHeaders(warnings.sorted_warnings().into_iter().map(|text| (headers::WARNING, text)));
             let response =
                 ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
-            hold_query_memory(response, &memory).unwrap_or_else(ApiError::into_text_response)
+            hold_query_memory_until_response_sent(response, &memory).unwrap_or_else(ApiError::into_text_response)
         }
         Err(error) => error.into_text_response(),
     }
 }
 
-/// Succeeds if [`serve_region_query`] would accept a request with these parameters.
+/// Succeeds if [`serve_query_from_multi_region_frontend`] would accept a request with these parameters.
 pub(crate) async fn probe_region(State(state): SharedState, params: Params) -> Response {
-    match select_frontend_for_region_request(&state, &params) {
+    match select_query_frontend_for_federated_request(&state, &params) {
         Ok(_) => ([(header::CONTENT_TYPE, "application/octet-stream")], "").into_response(),
         Err(error) => error.into_text_response(),
     }
@@ -110,7 +111,7 @@ pub(crate) async fn list_region_names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let names: Value =
-        sources::regions_for_request(&state, &params)?.into_iter().map(|source| source.name).collect();
+        sources::list_regions_and_validate_region_param(&state, &params)?.into_iter().map(|source| source.name).collect();
     Ok(success_response(|out| out.push_str(&names.to_string())))
 }
 
@@ -120,8 +121,8 @@ pub(crate) async fn get_alerting_state(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    select_frontend_for_region_request(&state, &params)?;
-    let response = match super::alertmanager::alerting_handle_for_tenant(&state, &params) {
+    select_query_frontend_for_federated_request(&state, &params)?;
+    let response = match super::alertmanager::tenant_alertmanager_if_enabled(&state, &params) {
         Some(alerting) => {
             alerting
                 .respond_to_region_poll(

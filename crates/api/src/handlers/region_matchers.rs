@@ -20,19 +20,20 @@ pub(crate) fn is_region_matcher(matcher: &Matcher) -> bool {
 }
 
 /// Whether the region matchers among `matchers` select the local alerts of `region`.
-pub(super) fn selects_local_alerts(matchers: &[Matcher], region: &str) -> bool {
+pub(super) fn matchers_select_local_alerts_of_region(matchers: &[Matcher], region: &str) -> bool {
     matchers
         .iter()
         .filter(|matcher| is_region_matcher(matcher))
         .all(|matcher| matches_label_value(matcher, region))
 }
 
-/// Whether the region matchers among `matchers` select the global alerts whose source region is
-/// `region`. It is empty for alerts that concern no single region.
-pub(super) fn selects_global_alerts(matchers: &[Matcher], region: &str) -> bool {
+/// Whether the region matchers among `matchers` select the global alerts (those of rules over
+/// several regions) that concern `region`. `region` is empty for alerts that concern no single
+/// region.
+pub(super) fn matchers_select_global_alerts_of_region(matchers: &[Matcher], region: &str) -> bool {
     let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
-    // A negative matcher never selects an alert without a source region, because that alert may be
-    // caused by the region that the matcher excludes.
+    // A negative region matcher never selects a global alert that concerns no single region,
+    // because the excluded region may be the cause of that alert.
     let is_positive = |matcher: &Matcher| matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
     region_matchers
         .all(|matcher| matches_label_value(matcher, region) && (!region.is_empty() || is_positive(matcher)))
@@ -41,10 +42,11 @@ pub(super) fn selects_global_alerts(matchers: &[Matcher], region: &str) -> bool 
 /// The subset of matching global alerts that a silence mutes.
 #[derive(Debug)]
 pub(super) enum MutedGlobalAlerts {
-    /// No global alert can match the silence.
+    /// The silence's matchers cannot match any global alert (an alert of a rule over several
+    /// regions).
     NotApplicable,
     /// The silence mutes no global alerts, because it is stored only in regions that do not
-    /// evaluate them.
+    /// evaluate the rules of those alerts.
     Nothing,
     /// The silence mutes the global alerts with these values of `source_region`.
     SourceRegions(BTreeSet<String>),
@@ -53,7 +55,7 @@ pub(super) enum MutedGlobalAlerts {
 
 /// Builds the region matchers of a silence that mutes the local alerts of the regions `local`, and
 /// the global alerts in `global`. `is_everywhere` means that `local` contains all regions.
-pub(super) fn build_region_matchers(
+pub(super) fn build_silence_region_matchers(
     local: &[String],
     is_everywhere: bool,
     global: MutedGlobalAlerts,
@@ -101,25 +103,25 @@ mod tests {
                 _ if source_regions.is_empty() => continue,
                 _ => MutedGlobalAlerts::SourceRegions(source_regions.iter().cloned().collect()),
             };
-            let matchers = build_region_matchers(&local, local_bits == 7, global).unwrap();
+            let matchers = build_silence_region_matchers(&local, local_bits == 7, global).unwrap();
 
             for region in REGIONS.map(str::to_owned) {
                 assert_eq!(
-                    selects_global_alerts(&matchers, &region),
+                    matchers_select_global_alerts_of_region(&matchers, &region),
                     source_regions.contains(&region),
                     "{matchers:?} {region}"
                 );
-                let is_local_correct = selects_local_alerts(&matchers, &region) == local.contains(&region);
+                let is_local_correct = matchers_select_local_alerts_of_region(&matchers, &region) == local.contains(&region);
                 assert!(region.is_empty() || is_local_correct, "{matchers:?} {region}");
             }
         }
     }
 
     #[test]
-    fn excluding_a_region_excludes_alerts_without_source_region() {
+    fn negative_region_matcher_does_not_select_global_alerts_without_source_region() {
         let matchers = alert::parse_matchers("__region__!=za").unwrap();
         assert_eq!(
-            ["eu", "za", ""].map(|region| selects_global_alerts(&matchers, region)),
+            ["eu", "za", ""].map(|region| matchers_select_global_alerts_of_region(&matchers, region)),
             [true, false, false]
         );
     }

@@ -10,14 +10,14 @@ use serde_json::json;
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::params::visible_tenants;
-use crate::peer_lists::decode_node_responses;
+use crate::peer_lists::decode_status_lists_from_nodes;
 use crate::rejections::{Entry, RejectionKey};
 use crate::state::SharedState;
 
 /// The maximum number of rejection entries in a response.
 const MAX_SHOWN: usize = 500;
 
-pub(crate) async fn list_rejections(
+pub(crate) async fn list_rejected_writes(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -27,7 +27,7 @@ pub(crate) async fn list_rejections(
         None => vec![(String::new(), state.rejections.encode_rejected_writes_for_peer(&*state.storage))],
     };
 
-    let (lists, mut warnings) = decode_node_responses::<Vec<Entry>>(nodes, "rejections");
+    let (lists, mut warnings) = decode_status_lists_from_nodes::<Vec<Entry>>(nodes, "rejections");
     let mut rows: Vec<_> =
         lists.iter().flat_map(|(node, entries)| entries.iter().map(move |entry| (node, entry))).collect();
     if let Some(tenants) = tenants {

@@ -20,7 +20,7 @@ use query::{Frontend, Options, QueryError, RawSelection};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_body_limited};
 use crate::http::offload::{ComputedBody, run_on_query_thread};
-use crate::http::response_memory::hold_query_memory;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, SharedState};
 
@@ -44,7 +44,7 @@ async fn build_remote_read_response(
     let settings = &state.settings;
     let tenant = resolve_request_tenant(parts, state)?;
     let region_frontend =
-        super::region::select_frontend_for_region_request(state, &Params::from_url(&parts.uri)?)?;
+        super::region::select_query_frontend_for_federated_request(state, &Params::from_url(&parts.uri)?)?;
     let is_from_frontend = region_frontend.is_some();
 
     let limit = settings.max_form_bytes;
@@ -53,17 +53,17 @@ async fn build_remote_read_response(
         DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::body_too_large(limit),
         _ => ApiError::bad_data(error.to_string()),
     };
-    let body = snappy::decompress(&compressed, limit).map_err(to_api_error)?;
-    let request = remote_read::decode(&body).map_err(to_api_error)?;
+    let body = snappy::decompress_snappy_block(&compressed, limit).map_err(to_api_error)?;
+    let request = remote_read::decode_remote_read_request(&body).map_err(to_api_error)?;
 
-    // A remote read from a multi-region frontend takes no permit, to avoid a deadlock: the
-    // frontend's own reads, which wait for this one, may hold all permits.
+    // A remote read from a multi-region query frontend bypasses the concurrency limit, to avoid a
+    // deadlock: the frontend's own reads, which wait for this one, may hold all permits.
     let _permit = match is_from_frontend {
         true => None,
         false => Some(
             state
                 .read_permits
-                .acquire_read_permit(selected_regions(state, &request.queries))
+                .acquire_read_permit(regions_selected_by_remote_read(state, &request.queries))
                 .await
                 .map_err(|_| ApiError::shutting_down())?,
         ),
@@ -71,19 +71,19 @@ async fn build_remote_read_response(
 
     let (frontend, external) = match region_frontend {
         Some(frontend) => (frontend, Labels::empty()),
-        None => (&state.frontend, external_labels_for_read(state, &tenant, &request.queries)),
+        None => (&state.frontend, external_labels_for_remote_read(state, &tenant, &request.queries)),
     };
     let plan = ReadPlan::new(request.queries, external);
     let options = Options { for_frontend: is_from_frontend, ..Options::for_tenant(tenant) };
     let response = match request.response {
-        ResponseKind::Samples => build_samples_response(state, frontend, &options, plan).await?,
-        ResponseKind::Chunks => build_chunks_response(state, frontend, &options, plan).await?,
+        ResponseKind::Samples => build_remote_read_samples_response(state, frontend, &options, plan).await?,
+        ResponseKind::Chunks => build_remote_read_chunks_response(state, frontend, &options, plan).await?,
     };
-    hold_query_memory(response, &options.memory)
+    hold_query_memory_until_response_sent(response, &options.memory)
 }
 
 /// Returns the regions that any of `queries` may read.
-fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
+fn regions_selected_by_remote_read(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
     let selects = |query: &ReadQuery, label: &str| {
         query.matchers.iter().all(|matcher| matcher.name() != query::REGION_LABEL || matcher.matches(label))
     };
@@ -93,10 +93,10 @@ fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
     state.federation.regions().into_iter().filter(is_selected).map(|region| region.name).collect()
 }
 
-/// Returns the external labels, plus the replica label that `queries` select. A Prometheus selects
-/// its own external labels, and would otherwise not find the series that were stored without the
-/// replica label.
-fn external_labels_for_read(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
+/// Returns the external labels, plus the HA replica label that the remote read `queries` select. A
+/// Prometheus adds matchers for its own external labels to its reads, and would otherwise not find
+/// its series, which were stored without the replica label.
+fn external_labels_for_remote_read(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
     let external = (state.external_labels)();
     let Some(ha) = state.ha.as_ref().map(|peers| peers.ha_config(tenant)).filter(|ha| ha.enabled) else {
         return external;
@@ -132,8 +132,8 @@ impl ReadPlan {
                     None => stored.push(matcher),
                     Some(value) if matcher.matches(value) => post_filter.push(matcher),
                     Some(_) => {
-                        // The value of the external label does not match, so only series that are
-                        // stored with this label can match.
+                        // The matcher rejects the value of the external label, so it can only match
+                        // series that are stored with their own value for this label.
                         stored.extend(Matcher::new(matcher.name(), MatchOp::NotEqual, ""));
                         stored.push(matcher);
                     }
@@ -152,7 +152,7 @@ impl ReadPlan {
 
 /// Adds the external labels to the labels of a series. Returns `None` unless the result matches all
 /// of `post_filter`.
-fn add_external_labels_and_filter(
+fn add_external_labels_and_apply_matchers(
     labels: &Labels,
     external: &Labels,
     post_filter: &[Matcher],
@@ -170,18 +170,18 @@ fn add_external_labels_and_filter(
 /// For each remote read query, its encoded series with their labels.
 type EncodedResults<T> = Vec<Vec<(Labels, T)>>;
 
-fn sort_by_labels<T>(mut results: EncodedResults<T>) -> EncodedResults<T> {
+fn sort_remote_read_series_by_labels<T>(mut results: EncodedResults<T>) -> EncodedResults<T> {
     for series in &mut results {
         series.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     }
     results
 }
 
-fn empty_results<T>(queries: usize) -> EncodedResults<T> {
+fn empty_remote_read_results<T>(queries: usize) -> EncodedResults<T> {
     std::iter::repeat_with(Vec::new).take(queries).collect()
 }
 
-async fn build_samples_response(
+async fn build_remote_read_samples_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
@@ -190,10 +190,10 @@ async fn build_samples_response(
     let ReadPlan { external, selections, post_filters } = plan;
     let limit = state.settings.max_read_samples;
     let mut count = 0u64;
-    let initial: EncodedResults<Vec<u8>> = empty_results(selections.len());
+    let initial: EncodedResults<Vec<u8>> = empty_remote_read_results(selections.len());
 
     let visit = move |results: &mut EncodedResults<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = add_external_labels_and_filter(&data.labels, &external, &post_filters[index])
+        let Some(labels) = add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
         else {
             return Ok(0);
         };
@@ -213,10 +213,10 @@ async fn build_samples_response(
     let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
     let compressed = run_on_query_thread(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
-        let results: Vec<Vec<Vec<u8>>> = sort_by_labels(encoded).into_iter().map(strip).collect();
-        let response = remote_read::encode_response(&results);
+        let results: Vec<Vec<Vec<u8>>> = sort_remote_read_series_by_labels(encoded).into_iter().map(strip).collect();
+        let response = remote_read::encode_remote_read_response(&results);
         drop(results);
-        snappy::compress(&response)
+        snappy::compress_snappy_block(&response)
     })
     .await?
     .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;
@@ -226,21 +226,21 @@ async fn build_samples_response(
     Ok((headers, compressed).into_response())
 }
 
-async fn build_chunks_response(
+async fn build_remote_read_chunks_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
     plan: ReadPlan,
 ) -> Result<Response, ApiError> {
     let ReadPlan { external, selections, post_filters } = plan;
-    let initial: EncodedResults<Vec<Chunk>> = empty_results(selections.len());
+    let initial: EncodedResults<Vec<Chunk>> = empty_remote_read_results(selections.len());
     let visit =
         move |results: &mut EncodedResults<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
-            let Some(labels) = add_external_labels_and_filter(&data.labels, &external, &post_filters[index])
+            let Some(labels) = add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
             else {
                 return Ok(0);
             };
-            let chunks = remote_read::encode_chunks(data);
+            let chunks = remote_read::encode_samples_as_chunks(data);
             let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
             let retained_bytes = bytes + labels.as_bytes().len();
             results[index].push((labels, chunks));
@@ -250,7 +250,7 @@ async fn build_chunks_response(
 
     let frame_bytes = state.settings.max_read_frame_bytes;
     let mut series =
-        run_on_query_thread(|| sort_by_labels(encoded)).await?.into_iter().enumerate().flat_map(
+        run_on_query_thread(|| sort_remote_read_series_by_labels(encoded)).await?.into_iter().enumerate().flat_map(
             |(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)),
         );
     let body_chunks = std::iter::from_fn(move || {
@@ -275,19 +275,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_are_sorted_by_labels_including_external_ones() {
+    fn remote_read_series_are_sorted_by_labels_including_external_ones() {
         let labels = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().copied()).unwrap();
         let external = labels(&[("b", "0")]);
-        // The stored series are in this order only without the external label; adding it swaps
-        // them.
+        // Adding the external label reverses the sort order of these two stored series.
         let stored = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
         assert!(stored[0] < stored[1]);
         let series = stored
             .iter()
-            .map(|stored_labels| (add_external_labels_and_filter(stored_labels, &external, &[]).unwrap(), ()))
+            .map(|stored_labels| (add_external_labels_and_apply_matchers(stored_labels, &external, &[]).unwrap(), ()))
             .collect();
         let order: Vec<Labels> =
-            sort_by_labels(vec![series]).remove(0).into_iter().map(|(labels, ())| labels).collect();
+            sort_remote_read_series_by_labels(vec![series]).remove(0).into_iter().map(|(labels, ())| labels).collect();
         assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), stored[0].clone()]);
     }
 }

@@ -158,7 +158,7 @@ fn count_empty_series(batch: &WriteBatch) -> EmptySeries {
 
 /// Returns the decompressed length that a snappy block declares in its leading varint.
 fn snappy_decompressed_length(block: &[u8]) -> Option<u64> {
-    model::varint::read(&block[..block.len().min(5)]).ok().map(|(length, _)| length)
+    model::varint::read_varint(&block[..block.len().min(5)]).ok().map(|(length, _)| length)
 }
 
 fn decode_write_request(
@@ -169,15 +169,15 @@ fn decode_write_request(
     type_and_unit_labels: bool,
 ) -> Result<(DecodedRequest, EmptySeries), ApiError> {
     let to_api_error = |error| ApiError::from_decode_error(&error);
-    let body = snappy::decompress(compressed, limits.max_bytes).map_err(to_api_error)?;
+    let body = snappy::decompress_snappy_block(compressed, limits.max_bytes).map_err(to_api_error)?;
     match protocol {
         WriteProtocol::V1 => {
-            let decoded = remote_write::decode_v1_with_limits(body, tenant, limits).map_err(to_api_error)?;
+            let decoded = remote_write::decode_remote_write_v1_with_limits(body, tenant, limits).map_err(to_api_error)?;
             Ok((decoded, EmptySeries::default()))
         }
         WriteProtocol::V2 => {
             let decoded =
-                remote_write::decode_v2(&body, tenant, limits, type_and_unit_labels).map_err(to_api_error)?;
+                remote_write::decode_remote_write_v2(&body, tenant, limits, type_and_unit_labels).map_err(to_api_error)?;
             let empty = count_empty_series(&decoded.batch);
             Ok((decoded, empty))
         }

@@ -54,11 +54,11 @@ pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
     })
 }
 
-fn text_response(status: StatusCode, text: &str) -> Response {
+fn plain_text_http_response(status: StatusCode, text: &str) -> Response {
     (status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], format!("{text}\n")).into_response()
 }
 
-fn accepted_response() -> Response {
+fn http_202_success_response() -> Response {
     let body = r#"{"status":"success","data":null,"errorType":"","error":""}"#;
     (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
@@ -136,7 +136,7 @@ pub(crate) async fn get_rule_group(
     let groups = namespaces.remove(&namespace).unwrap_or_default();
     Ok(match groups.iter().find(|group| group.name == name) {
         Some(group) => yaml_response(group.to_yaml_document()),
-        None => text_response(StatusCode::NOT_FOUND, "group does not exist"),
+        None => plain_text_http_response(StatusCode::NOT_FOUND, "group does not exist"),
     })
 }
 
@@ -152,16 +152,16 @@ pub(crate) async fn set_rule_group(
     let settings = &state.settings;
     let body = read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Ok(text_response(StatusCode::BAD_REQUEST, "unable to decode rule group"));
+        return Ok(plain_text_http_response(StatusCode::BAD_REQUEST, "unable to decode rule group"));
     };
     let group = match ruler::parse_rule_group(text, &state.frontend.config().parser) {
         Ok(group) => group,
-        Err(errors) => return Ok(text_response(StatusCode::BAD_REQUEST, &errors.join(", "))),
+        Err(errors) => return Ok(plain_text_http_response(StatusCode::BAD_REQUEST, &errors.join(", "))),
     };
 
     validate_namespace_or_group_name("groupname", &group.name)?;
     store.store_rule_group(&tenant, &namespace, group).await?;
-    Ok(accepted_response())
+    Ok(http_202_success_response())
 }
 
 async fn remove_rule_groups(
@@ -172,10 +172,10 @@ async fn remove_rule_groups(
 ) -> Result<Response, ApiError> {
     let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
     if store.remove_rule_groups(&tenant, namespace, group).await? {
-        return Ok(accepted_response());
+        return Ok(http_202_success_response());
     }
     let message = if group.is_some() { "group does not exist" } else { "group namespace does not exist" };
-    Ok(text_response(StatusCode::NOT_FOUND, message))
+    Ok(plain_text_http_response(StatusCode::NOT_FOUND, message))
 }
 
 pub(crate) async fn remove_rule_namespace(

@@ -49,7 +49,7 @@ fn push_json_seconds_field(out: &mut String, name: &str, seconds: f64) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
-    number::push_api_float(out, seconds);
+    number::append_float_in_api_format(out, seconds);
 }
 
 fn format_evaluation_time(ms: i64) -> String {
@@ -313,7 +313,7 @@ pub(crate) async fn get_notification_log(
     let search = params.get("search").to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
 
-    let deliveries = match super::alertmanager::alerting_handle_for_tenant(&state, &params) {
+    let deliveries = match super::alertmanager::tenant_alertmanager_if_enabled(&state, &params) {
         Some(alerting) => alerting.recent_deliveries().await,
         None => Vec::new(),
     };

@@ -19,7 +19,7 @@ use model::{MetricMetadata, TimeRange, number};
 use crate::encode::{push_json_array, push_json_string};
 use crate::error::ApiError;
 use crate::http::offload::run_on_query_thread;
-use crate::http::response_memory::hold_query_memory;
+use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{parse_query_options, parse_selectors};
 use crate::params::{Params, parse_go_bool};
 use crate::state::{ApiState, SharedState};
@@ -54,7 +54,7 @@ fn parse_bool_param(params: &Params, name: &str, default: bool) -> Result<bool, 
     }
 }
 
-fn parse_positive_param(params: &Params, name: &str) -> Result<usize, ApiError> {
+fn parse_positive_integer_param(params: &Params, name: &str) -> Result<usize, ApiError> {
     match params.get(name) {
         "" => Ok(DEFAULT_COUNT),
         text => text.parse().ok().filter(|n| *n > 0).ok_or_else(|| {
@@ -64,7 +64,7 @@ fn parse_positive_param(params: &Params, name: &str) -> Result<usize, ApiError> 
     }
 }
 
-fn parse_search_request(
+fn parse_autocomplete_search_request(
     state: &ApiState,
     params: &Params,
     endpoint: &str,
@@ -126,7 +126,7 @@ fn parse_search_request(
         return Err(ApiError::bad_data("sort_by=score requires search[] to be set"));
     }
 
-    let limit = parse_positive_param(params, "limit")?;
+    let limit = parse_positive_integer_param(params, "limit")?;
     if limit > MAX_LIMIT {
         return Err(ApiError::bad_data(format!("limit {limit} exceeds the maximum ({MAX_LIMIT})")));
     }
@@ -138,7 +138,7 @@ fn parse_search_request(
         include_score,
         range: TimeRange::from_inclusive_bounds(start, end),
         limit,
-        batch_size: parse_positive_param(params, "batch_size")?.min(MAX_BATCH),
+        batch_size: parse_positive_integer_param(params, "batch_size")?.min(MAX_BATCH),
     })
 }
 
@@ -189,7 +189,7 @@ async fn stream_search_results(
             push_json_string(out, text);
             if include_score {
                 out.push_str(r#","score":"#);
-                number::push_api_float(out, *score);
+                number::append_float_in_api_format(out, *score);
             }
             push_extra_fields(out, text);
             out.push('}');
@@ -198,7 +198,7 @@ async fn stream_search_results(
         out
     };
 
-    let missing = crate::options::missing_regions_of(options);
+    let missing = crate::options::regions_missing_from_query_result(options);
     let mut status_line = format!(r#"{{"status":"success","has_more":{has_more}"#);
     crate::encode::push_warnings_and_infos(&mut status_line, &missing.warning_messages(), &[]);
     status_line.push_str("}\n");
@@ -221,14 +221,14 @@ async fn stream_search_results(
 
     let body = Body::from_stream(futures::stream::iter(chunks));
     let response = ([(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")], body).into_response();
-    hold_query_memory(super::region::with_missing_regions_header(response, &missing), &options.memory)
+    hold_query_memory_until_response_sent(super::region::with_missing_regions_header(response, &missing), &options.memory)
 }
 
 pub(crate) async fn search_metric_names(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let request = parse_search_request(&state, &params, "metric_names")?;
+    let request = parse_autocomplete_search_request(&state, &params, "metric_names")?;
     let with_metadata = parse_bool_param(&params, "include_metadata", false)?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
@@ -260,7 +260,7 @@ pub(crate) async fn search_label_names(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let request = parse_search_request(&state, &params, "label_names")?;
+    let request = parse_autocomplete_search_request(&state, &params, "label_names")?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
     let names = state.frontend.label_names(selectors, request.range, 0, &options).await?;
@@ -271,7 +271,7 @@ pub(crate) async fn search_label_values(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let request = parse_search_request(&state, &params, "label_values")?;
+    let request = parse_autocomplete_search_request(&state, &params, "label_values")?;
     let label = params.get("label");
     if label.is_empty() {
         return Err(ApiError::bad_data("missing required parameter \"label\""));

@@ -14,7 +14,7 @@ use crate::http::access::Caller;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::http::web::Role;
 use crate::params::Params;
-use crate::peer_lists::decode_node_responses;
+use crate::peer_lists::decode_status_lists_from_nodes;
 use crate::state::SharedState;
 
 /// The maximum `limit` of `status/tsdb`.
@@ -144,7 +144,7 @@ pub(crate) async fn get_node_usage(State(state): SharedState) -> Response {
         Some(peers) => peers.collect_status_lists_from_nodes().await,
         None => Vec::new(),
     };
-    let (nodes, warnings) = decode_node_responses::<serde_json::Value>(nodes, "usage figures");
+    let (nodes, warnings) = decode_status_lists_from_nodes::<serde_json::Value>(nodes, "usage figures");
     success_with_warnings(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
 }
 

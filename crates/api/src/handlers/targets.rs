@@ -21,7 +21,7 @@ use crate::state::{ApiState, SharedState};
 /// Go's zero time, shown for a target that was never scraped.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-fn push_string_field(out: &mut String, name: &str, value: &str) {
+fn push_json_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
@@ -33,29 +33,29 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
     push_labels(out, &target.discovered_labels);
     out.push_str(r#","labels":"#);
     push_labels(out, &target.labels);
-    push_string_field(out, "scrapePool", &target.scrape_pool);
-    push_string_field(out, "scrapeUrl", &target.scrape_url);
-    push_string_field(out, "globalUrl", &target.global_url);
-    push_string_field(out, "lastError", &target.last_error);
+    push_json_string_field(out, "scrapePool", &target.scrape_pool);
+    push_json_string_field(out, "scrapeUrl", &target.scrape_url);
+    push_json_string_field(out, "globalUrl", &target.global_url);
+    push_json_string_field(out, "lastError", &target.last_error);
     // `lastWarning` reports data that an otherwise successful scrape dropped.
     if !target.last_warning.is_empty() {
-        push_string_field(out, "lastWarning", &target.last_warning);
+        push_json_string_field(out, "lastWarning", &target.last_warning);
     }
 
     let last = target.last_scrape_ms;
     let last = if last == 0 { NEVER.to_owned() } else { time::format_rfc3339(last) };
-    push_string_field(out, "lastScrape", &last);
+    push_json_string_field(out, "lastScrape", &last);
     out.push_str(r#","lastScrapeDuration":"#);
     let duration = if target.last_scrape_duration.is_finite() { target.last_scrape_duration } else { 0.0 };
-    number::push_api_float(out, duration);
-    push_string_field(out, "health", target.health);
-    push_string_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
-    push_string_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
+    number::append_float_in_api_format(out, duration);
+    push_json_string_field(out, "health", target.health);
+    push_json_string_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
+    push_json_string_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
 
     // In a cluster of several nodes, report which node scrapes the target.
     if !target.node.is_empty() {
-        push_string_field(out, "node", &target.node);
-        push_string_field(out, "nodeReason", &target.node_reason);
+        push_json_string_field(out, "node", &target.node);
+        push_json_string_field(out, "nodeReason", &target.node_reason);
     }
     out.push('}');
 }
@@ -63,12 +63,12 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
 fn push_dropped_target(out: &mut String, target: &TargetStatus) {
     out.push_str(r#"{"discoveredLabels":"#);
     push_labels(out, &target.discovered_labels);
-    push_string_field(out, "scrapePool", &target.scrape_pool);
+    push_json_string_field(out, "scrapePool", &target.scrape_pool);
     out.push('}');
 }
 
 /// Whether the request's tenant is the one that scraped series are written to.
-fn tenant_owns_targets(state: &ApiState, params: &Params) -> bool {
+fn is_tenant_owner_of_scrape_targets(state: &ApiState, params: &Params) -> bool {
     !state.settings.tenancy_enabled || params.tenant() == state.settings.default_tenant
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn list_local_targets(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let is_owner = tenant_owns_targets(&state, &params);
+    let is_owner = is_tenant_owner_of_scrape_targets(&state, &params);
     let requested_state = params.get("state").to_ascii_lowercase();
     let is_any_state = requested_state.is_empty() || requested_state == "any";
     let pool = params.get("scrapePool");
@@ -115,7 +115,7 @@ pub(crate) async fn list_local_scrape_pools(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let targets = match tenant_owns_targets(&state, &params) {
+    let targets = match is_tenant_owner_of_scrape_targets(&state, &params) {
         true => state.targets.targets_on_all_nodes().await,
         false => ClusterTargets::default(),
     };
@@ -139,7 +139,7 @@ fn require_scrape_pool_param<'p>(state: &ApiState, params: &'p Params) -> Result
     if pool.is_empty() {
         return Err(ApiError::bad_data("no scrapePool parameter provided"));
     }
-    if !tenant_owns_targets(state, params) {
+    if !is_tenant_owner_of_scrape_targets(state, params) {
         return Err(scrape_pool_not_found_error(pool));
     }
     Ok(pool)
@@ -239,7 +239,7 @@ pub(crate) async fn list_target_metadata(
 
     let mut results: Vec<(Labels, Arc<MetricMetadata>)> = Vec::new();
     let mut warnings = Vec::new();
-    if tenant_owns_targets(&state, &params) {
+    if is_tenant_owner_of_scrape_targets(&state, &params) {
         let (by_target, missing) = state.targets.metadata_on_all_nodes().await;
         warnings = missing;
         for (labels, entries) in by_target {
@@ -259,11 +259,11 @@ pub(crate) async fn list_target_metadata(
             out.push_str(r#"{"target":"#);
             push_labels(out, &labels);
             if metric.is_empty() {
-                push_string_field(out, "metric", &entry.family);
+                push_json_string_field(out, "metric", &entry.family);
             }
-            push_string_field(out, "type", entry.kind.as_str());
-            push_string_field(out, "help", &entry.help);
-            push_string_field(out, "unit", &entry.unit);
+            push_json_string_field(out, "type", entry.kind.as_str());
+            push_json_string_field(out, "help", &entry.help);
+            push_json_string_field(out, "unit", &entry.unit);
             out.push('}');
         });
     }))

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::params::{Params, visible_tenants};
-use crate::peer_lists::decode_node_responses;
+use crate::peer_lists::decode_status_lists_from_nodes;
 use crate::recent_queries::{Costs, QueryCost, QueryKey, RANKINGS, most_expensive_queries};
 use crate::state::{ApiState, SharedState};
 
@@ -63,7 +63,7 @@ impl Drop for QueryTimer<'_> {
     }
 }
 
-pub(crate) async fn list_top_queries(
+pub(crate) async fn list_slowest_and_most_frequent_queries(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -82,7 +82,7 @@ pub(crate) async fn list_top_queries(
             vec![(String::new(), state.recent_queries.export_recent_queries(state.clock.monotonic_time()))]
         }
     };
-    let (lists, warnings) = decode_node_responses::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
+    let (lists, warnings) = decode_status_lists_from_nodes::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
 
     let mut costs = Costs::new();
     for (key, cost) in lists.into_iter().flat_map(|(_, entries)| entries) {

@@ -11,7 +11,7 @@ use axum::routing::get;
 use http::{HeaderMap, StatusCode, header};
 
 use super::{dashboards, status, top_queries};
-use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_param};
+use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_query_param};
 use crate::http::access::AccessScope;
 use crate::params::Params;
 use crate::state::ApiState;
@@ -51,9 +51,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// Adds the endpoints that exist only for the web UI.
 pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
-    const UID: &[Parameter] = &[optional_param("uid", "isobar-overview")];
-    const MANUAL: &[Parameter] = &[optional_param("page", "README.md")];
-    const TENANTS: &[Parameter] = &[optional_param("all_tenants", "true")];
+    const UID: &[Parameter] = &[optional_query_param("uid", "isobar-overview")];
+    const MANUAL: &[Parameter] = &[optional_query_param("page", "README.md")];
+    const TENANTS: &[Parameter] = &[optional_query_param("all_tenants", "true")];
     let json = ResponseMedia::Json;
     table
         .with_access_scope(AccessScope::TenantRead)
@@ -63,7 +63,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             UID,
             json,
             "The list of dashboards, or one of them",
-            get(dashboards::get_dashboards),
+            get(dashboards::list_dashboards_or_get_by_uid),
         )
         .add_route(
             "/api/v1/manual",
@@ -87,7 +87,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             TENANTS,
             json,
             "The slowest and most frequent recent queries",
-            get(top_queries::list_top_queries),
+            get(top_queries::list_slowest_and_most_frequent_queries),
         )
         .with_access_scope(AccessScope::Node)
         .add_route(

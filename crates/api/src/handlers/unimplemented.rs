@@ -12,7 +12,7 @@ pub(crate) async fn serve_empty_json_list() -> Response {
     success_response(|out| out.push_str("[]"))
 }
 
-pub(crate) async fn serve_empty_block_list() -> Response {
+pub(crate) async fn serve_empty_tsdb_block_list() -> Response {
     success_response(|out| out.push_str(r#"{"blocks":[]}"#))
 }
 

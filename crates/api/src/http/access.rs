@@ -119,7 +119,7 @@ fn truncate_with_ellipsis(text: &str, max_chars: usize) -> String {
     if shown.len() < text.len() { format!("{shown}…") } else { shown.to_owned() }
 }
 
-fn forbidden_error(message: String) -> ApiError {
+fn http_forbidden_error(message: String) -> ApiError {
     ApiError::new(ErrorKind::Forbidden, message)
 }
 
@@ -130,7 +130,7 @@ impl Caller {
         }
         let name = &self.name;
         let role = role.as_str();
-        Err(forbidden_error(format!(
+        Err(http_forbidden_error(format!(
             "user {name:?} lacks the role {role} (isobar.user_roles of the web configuration)"
         )))
     }
@@ -147,7 +147,7 @@ impl Caller {
         let list = || allowed.iter().map(TenantId::as_str).collect::<Vec<_>>().join(", ");
         match (named, &allowed[..]) {
             (Some(named), allowed) if allowed.contains(&named) => Ok(named),
-            (Some(named), _) => Err(forbidden_error(format!(
+            (Some(named), _) => Err(http_forbidden_error(format!(
                 "user {:?} may not use tenant {named}, only {} (isobar.user_tenants of the web configuration)",
                 self.name,
                 list()
@@ -224,7 +224,7 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
     let path = request.uri().path().to_owned();
     let reject = |reason: &str, message: String| {
         caller.access_log.log_rejected_request(&caller.name, &caller.client, &method, &path, reason);
-        forbidden_error(message).into_response()
+        http_forbidden_error(message).into_response()
     };
 
     if let Some(Err(error)) = required_role(scope, &method, &path).map(|role| caller.require_role(role)) {

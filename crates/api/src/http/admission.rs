@@ -54,7 +54,7 @@ pub(crate) async fn admission_middleware(
     next: Next,
 ) -> Response {
     let web = guard.state.web.load_full();
-    let mut response = match admit_request(&web, &guard, &mut request).await {
+    let mut response = match rate_limit_and_authenticate_request(&web, &guard, &mut request).await {
         Err(rejection) => {
             record_auth_or_rate_limit_rejection(&guard.state, request, rejection.status());
             rejection
@@ -67,7 +67,7 @@ pub(crate) async fn admission_middleware(
     response
 }
 
-async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
+async fn rate_limit_and_authenticate_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
     if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_rate_limit_token().is_none()) {
         // Rate-limited writes get 503 instead of 429, because by default Prometheus drops the
         // samples on a 429.

@@ -247,18 +247,18 @@ mod tests {
         }
     }
 
-    async fn body_bytes(response: Response) -> Vec<u8> {
+    async fn collect_response_body(response: Response) -> Vec<u8> {
         response.into_body().collect().await.unwrap().to_bytes().to_vec()
     }
 
     #[tokio::test]
     async fn large_responses_stream_and_compress_losslessly() {
-        let plain = body_bytes(stream_json_response(NumberEncoder(50_000))).await;
+        let plain = collect_response_body(stream_json_response(NumberEncoder(50_000))).await;
         assert_eq!(plain.len(), 500_000);
 
         let compressed = gzip_response(stream_json_response(NumberEncoder(50_000)));
         assert_eq!(compressed.headers()[header::CONTENT_ENCODING], "gzip");
-        let compressed = body_bytes(compressed).await;
+        let compressed = collect_response_body(compressed).await;
         assert!(compressed.len() < plain.len() / 2);
         let mut decompressed = Vec::new();
         flate2::read::GzDecoder::new(compressed.as_slice()).read_to_end(&mut decompressed).unwrap();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn large_encoding_and_compression_are_offloaded() {
+    fn large_responses_are_encoded_and_compressed_off_the_request_thread() {
         let is_offloaded = |response: Response| response.extensions().get::<ComputedBody>().is_some();
         let both = |count| {
             [

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn longest_idle_connection_is_closed() {
+    async fn longest_idle_http_connection_is_closed_first() {
         let connections = Arc::new(Connections::default());
         let busy = connections.register_connection();
         let first = connections.register_connection();

@@ -140,7 +140,7 @@ mod tests {
         assert!(decode("a=%ff").unwrap_err().contains("UTF-8"));
     }
 
-    async fn parse_multipart(body: &str) -> Result<Pairs, String> {
+    async fn parse_multipart_form_fields(body: &str) -> Result<Pairs, String> {
         let mut pairs = Vec::new();
         let body = Bytes::from(body.to_owned());
         decode_multipart(body, "x".into(), &mut pairs).await.map(|()| pairs).map_err(|e| e.message)
@@ -161,12 +161,12 @@ mod tests {
         .concat();
 
         assert_eq!(
-            parse_multipart(&body).await.unwrap(),
+            parse_multipart_form_fields(&body).await.unwrap(),
             to_owned_string_pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")])
         );
         for bad in ["", "--x\r\n", "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end"] {
             assert!(
-                parse_multipart(bad).await.unwrap_err().starts_with("error parsing multipart form: "),
+                parse_multipart_form_fields(bad).await.unwrap_err().starts_with("error parsing multipart form: "),
                 "{bad}"
             );
         }

@@ -45,7 +45,7 @@ pub(crate) async fn record_request_metrics(
 }
 
 /// Middleware that applies CORS and gzip, and disables content type sniffing.
-pub(crate) async fn apply_response_headers(
+pub(crate) async fn add_cors_gzip_and_nosniff(
     State(state): State<Arc<ApiState>>,
     request: Request,
     next: Next,

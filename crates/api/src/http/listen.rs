@@ -96,7 +96,7 @@ struct Shared {
 
 /// Listens on `address`. A wildcard address (`0.0.0.0`, `::`) accepts IPv4 and IPv6, as in Go's
 /// servers, or only IPv4 if the machine has no IPv6.
-pub fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn bind_tcp_listener(address: SocketAddr) -> io::Result<TcpListener> {
     const LISTEN_BACKLOG: u32 = 1024;
     let listen = |socket: TcpSocket, address: SocketAddr| {
         // Lets a restarted node bind without waiting for the connections of the previous process.
@@ -146,7 +146,7 @@ pub async fn serve_listeners(
         tasks: tasks.clone(),
     });
 
-    let accepting = listeners.into_iter().map(|listener| accept_loop(Arc::clone(&shared), listener));
+    let accepting = listeners.into_iter().map(|listener| accept_http_connections_until_shutdown(Arc::clone(&shared), listener));
     let result = futures::future::try_join_all(accepting).await;
 
     shutdown.cancel();
@@ -157,7 +157,7 @@ pub async fn serve_listeners(
     result.map(|_| ())
 }
 
-async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<()> {
+async fn accept_http_connections_until_shutdown(shared: Arc<Shared>, listener: TcpListener) -> io::Result<()> {
     loop {
         let accepted = tokio::select! {
             () = shared.shutdown.cancelled() => return Ok(()),
@@ -171,7 +171,7 @@ async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<(
                     () = shared.shutdown.cancelled() => return Ok(()),
                     permit = acquire_connection_permit(&shared) => permit,
                 };
-                let task = handle_connection(Arc::clone(&shared), stream, client, permit);
+                let task = serve_connection_until_closed_or_evicted(Arc::clone(&shared), stream, client, permit);
                 shared.tasks.spawn(task);
             }
             Err(error) if is_connection_error(&error) => {}
@@ -209,7 +209,7 @@ fn is_connection_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-async fn handle_connection(
+async fn serve_connection_until_closed_or_evicted(
     shared: Arc<Shared>,
     stream: TcpStream,
     client: SocketAddr,
@@ -230,14 +230,14 @@ async fn handle_connection(
 
     let connection = Arc::new(shared.connections.register_connection());
     let reason = tokio::select! {
-        () = handshake_and_serve(&shared, stream, client, &connection) => return,
+        () = serve_http_after_optional_tls_handshake(&shared, stream, client, &connection) => return,
         () = connection.wait_for_eviction() => "idle",
         () = connection.wait_for_read_timeout(shared.limits.response_timeout) => "unread",
     };
     shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason }).inc();
 }
 
-async fn handshake_and_serve(
+async fn serve_http_after_optional_tls_handshake(
     shared: &Shared,
     stream: TcpStream,
     client: SocketAddr,
@@ -248,7 +248,7 @@ async fn handshake_and_serve(
     match tokio::time::timeout(timeout, TlsAcceptor::from(tls()).accept(stream)).await {
         Ok(Ok(stream)) => {
             let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let certificate = peer_certificate.map(|der| ClientCertificate(certs::display_name(der).into()));
+            let certificate = peer_certificate.map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
             serve_http(shared, stream, client, certificate, connection).await;
         }
         Ok(Err(error)) => {

@@ -33,7 +33,7 @@ pub(crate) fn offload_body_to_query_threads(response: Response) -> Response {
         return response;
     }
     response.map(|body| {
-        let first = stream::once(query::spawn_encoding_task(move || {
+        let first = stream::once(query::spawn_response_encoding_task(move || {
             collect_ready_body_chunks(body.into_data_stream())
         }));
         let batches = first.flat_map(|first| stream::try_unfold(Some(first), await_next_body_chunks));
@@ -74,7 +74,7 @@ async fn await_next_body_chunks(
         let Some(chunk) = body.next().await else { return Ok(None) };
         chunks.push(chunk);
     }
-    Ok(Some((chunks, Some(query::spawn_encoding_task(move || collect_ready_body_chunks(body)).await))))
+    Ok(Some((chunks, Some(query::spawn_response_encoding_task(move || collect_ready_body_chunks(body)).await))))
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    fn build_offloaded_body(
+    fn build_body_produced_on_query_threads(
         chunks: impl futures::Stream<Item = std::io::Result<String>> + Send + 'static,
     ) -> Body {
         let mut response = Response::new(Body::from_stream(chunks));
@@ -95,21 +95,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunks_are_produced_in_order_on_query_threads() {
+    async fn response_body_chunks_are_produced_in_order_on_query_threads() {
         for count in [0, 1, CHUNKS_PER_BATCH, 3 * CHUNKS_PER_BATCH + 1] {
             let chunk = |index| Ok(format!("{index} {};", std::thread::current().name().unwrap_or("?")));
             let text =
-                build_offloaded_body(stream::iter((0..count).map(chunk))).collect().await.unwrap().to_bytes();
+                build_body_produced_on_query_threads(stream::iter((0..count).map(chunk))).collect().await.unwrap().to_bytes();
             assert_eq!(text, (0..count).map(|index| format!("{index} query;")).collect::<Vec<_>>().concat());
         }
     }
 
     #[tokio::test]
-    async fn only_two_batches_are_produced_for_a_client_that_does_not_read() {
+    async fn only_two_batches_of_response_chunks_are_produced_for_a_client_that_does_not_read() {
         let produced = Arc::new(AtomicUsize::new(0));
         let (alive, dropped) = std::sync::mpsc::channel::<()>();
         let counted = Arc::clone(&produced);
-        let mut body = build_offloaded_body(stream::repeat_with(move || {
+        let mut body = build_body_produced_on_query_threads(stream::repeat_with(move || {
             let _alive = &alive;
             Ok(counted.fetch_add(1, Ordering::Relaxed).to_string())
         }));
@@ -120,43 +120,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_work_does_not_block_other_responses() {
+    async fn long_work_on_query_threads_does_not_block_other_http_responses() {
         let more_than_permits = 2 * std::thread::available_parallelism().unwrap().get() + 1;
         let (ends, mut long): (Vec<_>, Vec<_>) = (0..more_than_permits)
             .map(|_| std::sync::mpsc::channel::<()>())
             .map(|(end, ended)| (end, run_on_query_thread(move || ended.recv()).boxed()))
             .unzip();
         assert!(long.iter_mut().all(|work| work.now_or_never().is_none()));
-        let response = build_offloaded_body(stream::iter([Ok("a".to_owned())])).collect();
+        let response = build_body_produced_on_query_threads(stream::iter([Ok("a".to_owned())])).collect();
         let response = tokio::time::timeout(std::time::Duration::from_secs(60), response).await;
         assert_eq!(response.unwrap().unwrap().to_bytes(), "a");
         drop(ends);
     }
 
     #[tokio::test]
-    async fn offloaded_body_waits_for_delayed_chunks() {
+    async fn response_body_on_query_threads_waits_for_delayed_chunks() {
         let delayed_chunk = |index: usize| async move {
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
             Ok(index.to_string())
         };
         assert_eq!(
-            build_offloaded_body(stream::iter(0..3).then(delayed_chunk)).collect().await.unwrap().to_bytes(),
+            build_body_produced_on_query_threads(stream::iter(0..3).then(delayed_chunk)).collect().await.unwrap().to_bytes(),
             "012"
         );
     }
 
     #[tokio::test]
-    async fn failing_or_panicking_body_ends_with_an_error() {
+    async fn failing_or_panicking_response_body_ends_with_an_error() {
         let failing = [Ok("a".to_owned()), Err(std::io::Error::other("broken"))];
         assert!(
-            build_offloaded_body(stream::iter(failing))
+            build_body_produced_on_query_threads(stream::iter(failing))
                 .collect()
                 .await
                 .unwrap_err()
                 .to_string()
                 .contains("broken")
         );
-        assert!(build_offloaded_body(stream::repeat_with(|| panic!("a defect"))).collect().await.is_err());
+        assert!(build_body_produced_on_query_threads(stream::repeat_with(|| panic!("a defect"))).collect().await.is_err());
         assert_eq!(
             run_on_query_thread::<()>(|| panic!("a defect")).await.unwrap_err().kind,
             ErrorKind::Internal

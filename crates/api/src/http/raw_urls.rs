@@ -103,8 +103,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RawUrls<S> {
             None => ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?,
             Some(0) => ready!(Pin::new(&mut this.stream).poll_write(cx, &[resets::HTTP_1_1_REQUIRED]))?,
             Some(offset) => {
-                // Write only up to the HTTP/2 error code byte that must be replaced, so that it is
-                // the first byte of the next write.
+                // An outgoing HTTP/2 stream reset has an error code that must be replaced. Write
+                // only the bytes before that code now, so that the next write starts with it and
+                // can substitute it.
                 let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);
                 ready!(Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(offset)]))?
             }

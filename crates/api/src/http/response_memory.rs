@@ -26,7 +26,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: u64 = 2 << 20;
 
 /// Makes `response` hold the `memory` of its query result until the body has been sent or aborted.
-pub(crate) fn hold_query_memory(response: Response, memory: &ResultMemory) -> Result<Response, ApiError> {
+pub(crate) fn hold_query_memory_until_response_sent(response: Response, memory: &ResultMemory) -> Result<Response, ApiError> {
     let size = HttpBody::size_hint(response.body()).exact();
     if size.is_some_and(|bytes| bytes <= SMALL_BYTES) {
         return Ok(response);
@@ -37,17 +37,17 @@ pub(crate) fn hold_query_memory(response: Response, memory: &ResultMemory) -> Re
     Ok(response.map(|body| {
         let unsent = Arc::new(Mutex::new(Some(UnsentBody { body, frame: Bytes::new() })));
         let guard =
-            AbortOnDropHandle::new(tokio::spawn(drop_body_on_preemption(result, Arc::clone(&unsent))));
+            AbortOnDropHandle::new(tokio::spawn(drop_response_body_on_memory_preemption(result, Arc::clone(&unsent))));
         Body::new(HeldBody { unsent, remaining_bytes: size, _guard: guard })
     }))
 }
 
 /// Drops the unsent body when other queries need its memory. Runs as a separate task, because the
 /// body is not polled while its client does not read.
-async fn drop_body_on_preemption(result: HeldResult, unsent: Arc<Mutex<Option<UnsentBody>>>) {
+async fn drop_response_body_on_memory_preemption(result: HeldResult, unsent: Arc<Mutex<Option<UnsentBody>>>) {
     result.wait_for_preemption().await;
-    // Drop the body on a query thread, because its lock may be held while a chunk is encoded, and
-    // freeing its memory takes time too.
+    // Drop the response body on a query thread, because that can block: the body's lock may be held
+    // while a chunk is encoded, and freeing its memory takes time too.
     query::spawn_compute_task(move || {
         drop(unsent.lock().take());
         drop(result);

@@ -10,7 +10,7 @@ use http::StatusCode;
 use tower::ServiceExt as _;
 
 use super::parameters::{NO_PARAMETERS, NOTIFICATION_LOG, ROUTES};
-use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
+use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, path_param};
 use crate::handlers::alertmanager::forward::{
     Forwarded, can_serve_alerting_locally, forward_request_to_lease_holder,
 };
@@ -21,31 +21,31 @@ use crate::http::access::AccessScope;
 use crate::state::ApiState;
 
 const ALERTS_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("receiver", "team"),
-    optional_param("receiver_matchers", "owner=x"),
-    optional_param("active", "true"),
-    optional_param("silenced", "true"),
-    optional_param("inhibited", "true"),
+    optional_query_param("filter", "a=b"),
+    optional_query_param("all_regions", "true"),
+    optional_query_param("receiver", "team"),
+    optional_query_param("receiver_matchers", "owner=x"),
+    optional_query_param("active", "true"),
+    optional_query_param("silenced", "true"),
+    optional_query_param("inhibited", "true"),
 ];
 const GROUPS_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("receiver", "team"),
-    optional_param("receiver_matchers", "owner=x"),
-    optional_param("active", "true"),
-    optional_param("silenced", "true"),
-    optional_param("inhibited", "true"),
-    optional_param("muted", "true"),
+    optional_query_param("filter", "a=b"),
+    optional_query_param("all_regions", "true"),
+    optional_query_param("receiver", "team"),
+    optional_query_param("receiver_matchers", "owner=x"),
+    optional_query_param("active", "true"),
+    optional_query_param("silenced", "true"),
+    optional_query_param("inhibited", "true"),
+    optional_query_param("muted", "true"),
 ];
-const RECEIVERS_PARAMS: &[Parameter] = &[optional_param("receiver_matchers", "owner=x")];
+const RECEIVERS_PARAMS: &[Parameter] = &[optional_query_param("receiver_matchers", "owner=x")];
 const SILENCES_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("active", "true"),
-    optional_param("pending", "true"),
-    optional_param("expired", "true"),
+    optional_query_param("filter", "a=b"),
+    optional_query_param("all_regions", "true"),
+    optional_query_param("active", "true"),
+    optional_query_param("pending", "true"),
+    optional_query_param("expired", "true"),
 ];
 const SILENCE_ID_PARAMS: &[Parameter] = &[path_param("id", "00000000-0000-4000-8000-000000000000")];
 
@@ -114,7 +114,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 "Firing alerts; POST accepts alerts, including those of Prometheus",
                 serve_on_lease_holder(
                     GET_OR_POST_FILTER,
-                    get(alertmanager::list_alerts).post(post_alerts::post_alerts),
+                    get(alertmanager::list_alerts).post(post_alerts::handle_post_alerts_request),
                 ),
             )
     })
@@ -157,7 +157,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
             serve_on_lease_holder(
                 MethodFilter::GET.or(MethodFilter::POST),
                 get(region::stored_silences::list_region_silences)
-                    .post(region::stored_silences::store_missed_silences),
+                    .post(region::stored_silences::store_silence_updates_missed_by_region),
             ),
         )
 }

@@ -11,8 +11,8 @@ use tower::ServiceExt as _;
 
 use super::alerting::lease_holder_routes;
 use crate::handlers::alertmanager::forward::{
-    Forwarded, ForwardedRequestHead, ForwardedResponseHead, FromRules, RETRY_DELAY, decode_frame,
-    encode_frame,
+    Forwarded, ForwardedRequestHead, ForwardedResponseHead, FromRules, RETRY_DELAY, decode_json_head_and_body,
+    encode_json_head_and_body,
 };
 use crate::state::ApiState;
 
@@ -29,10 +29,10 @@ impl ForwardedRequestHandler {
         Self(lease_holder_routes().into_parts().1.with_state(Arc::new(state)))
     }
 
-    /// Serves a request encoded by [`encode_forwarded_request`](crate::encode_forwarded_request)
+    /// Serves a request encoded by [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_request)
     /// and returns the encoded response. Fails if this node no longer holds the alerting lease.
     pub async fn handle_forwarded_request(&self, frame: &[u8]) -> Result<Vec<u8>, Failure> {
-        let (head, body) = decode_frame::<ForwardedRequestHead>(frame)?;
+        let (head, body) = decode_json_head_and_body::<ForwardedRequestHead>(frame)?;
         let request = http::Request::builder()
             .method(head.method.as_str())
             .uri(head.uri)
@@ -62,6 +62,6 @@ impl ForwardedRequestHandler {
                 format!("the response exceeds {MAX_RESPONSE_BYTES} bytes"),
             ));
         }
-        Ok(encode_frame(&response_head, &body))
+        Ok(encode_json_head_and_body(&response_head, &body))
     }
 }

@@ -6,9 +6,9 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{Server, TestResponse, build_test_server_with_settings, default_server};
+use crate::support::{Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
 
-async fn send_request(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> TestResponse {
+async fn send_http_request_without_body(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     server.send_request(request.body(Body::empty()).unwrap()).await
@@ -46,7 +46,7 @@ async fn silence_changes_are_allowed_via_proxy_or_allowed_origin() {
     let origin = ("origin", "http://karma.example");
     let proxy = ("x-forwarded-for", "192.0.2.1");
     let json = ("content-type", "application/json");
-    let server = default_server();
+    let server = build_test_server_with_defaults();
 
     for (method, path, headers, is_allowed) in [
         ("POST", "/api/v2/silences", &[origin, proxy, json][..], true),
@@ -58,19 +58,19 @@ async fn silence_changes_are_allowed_via_proxy_or_allowed_origin() {
         ("POST", "/api/v2/alerts", &[origin, proxy, json], false),
     ] {
         assert_eq!(
-            send_request(&server, method, path, headers).await.status != 403,
+            send_http_request_without_body(&server, method, path, headers).await.status != 403,
             is_allowed,
             "{method} {headers:?}"
         );
     }
 
     assert_eq!(
-        send_request(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"),
+        send_http_request_without_body(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"),
         ""
     );
     let cors_origin = Some(Regex::compile_anchored("http://karma.example").unwrap());
     let server =
         build_test_server_with_settings(Settings { cors_origin, ..Settings::default() }, Default::default());
-    let preflight = send_request(&server, "OPTIONS", SILENCE, &[origin]).await;
+    let preflight = send_http_request_without_body(&server, "OPTIONS", SILENCE, &[origin]).await;
     assert!(preflight.header("access-control-allow-methods").contains("DELETE"));
 }

@@ -18,7 +18,7 @@ struct ListeningServer {
     inner: Server,
 }
 
-async fn start_listening(limits: ListenLimits) -> ListeningServer {
+async fn start_test_http_listener(limits: ListenLimits) -> ListeningServer {
     let settings = api::Settings { body_timeout: Duration::from_millis(200), ..api::Settings::default() };
     let server = build_test_server_with_settings(settings, Default::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -53,7 +53,7 @@ async fn read_until_suffix_or_eof(stream: &mut TcpStream, suffix: &str) -> Strin
 
 #[tokio::test]
 async fn one_connection_serves_many_requests_until_shutdown() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     for _ in 0..3 {
         stream.write_all(HEALTH_REQUEST).await.unwrap();
@@ -68,7 +68,7 @@ async fn one_connection_serves_many_requests_until_shutdown() {
 #[tokio::test]
 async fn slow_headers_close_the_connection_and_slow_writes_get_503() {
     let server =
-        start_listening(ListenLimits { head_timeout: Duration::from_millis(200), ..ListenLimits::default() })
+        start_test_http_listener(ListenLimits { head_timeout: Duration::from_millis(200), ..ListenLimits::default() })
             .await;
     let mut head = TcpStream::connect(server.address).await.unwrap();
     head.write_all(b"GET /-/healthy HT").await.unwrap();
@@ -83,7 +83,7 @@ async fn slow_headers_close_the_connection_and_slow_writes_get_503() {
 
 /// Sends the headers of a write request with a JSON content type, and returns the rejection, which
 /// arrives before any body is sent.
-async fn send_headers_expecting_415(stream: &mut TcpStream, headers: &str) -> String {
+async fn send_write_headers_expecting_status_415(stream: &mut TcpStream, headers: &str) -> String {
     let head = format!(
         "POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n{headers}\r\n\r\n"
     );
@@ -95,10 +95,10 @@ async fn send_headers_expecting_415(stream: &mut TcpStream, headers: &str) -> St
 
 #[tokio::test]
 async fn small_body_after_early_rejection_keeps_the_connection_open() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     assert!(
-        !send_headers_expecting_415(&mut stream, "content-length: 3").await.contains("connection: close")
+        !send_write_headers_expecting_status_415(&mut stream, "content-length: 3").await.contains("connection: close")
     );
     stream.write_all(&[b"abc", HEALTH_REQUEST].concat()).await.unwrap();
     assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
@@ -106,7 +106,7 @@ async fn small_body_after_early_rejection_keeps_the_connection_open() {
 
 #[tokio::test]
 async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     let large = vec![b'x'; 8 << 20];
     for (headers, body) in [
         ("content-length: 8388608", large.clone()),
@@ -117,7 +117,7 @@ async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset(
     ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         assert!(
-            send_headers_expecting_415(&mut stream, headers).await.contains("connection: close"),
+            send_write_headers_expecting_status_415(&mut stream, headers).await.contains("connection: close"),
             "{headers}"
         );
         stream.write_all(&body).await.unwrap();
@@ -127,7 +127,7 @@ async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset(
 
 #[tokio::test]
 async fn timed_a_closed_connection_stops_its_query() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     // Make a shard leaderless, so that the query blocks and stays active.
     server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
 
@@ -147,7 +147,7 @@ async fn timed_a_closed_connection_stops_its_query() {
 
 #[tokio::test]
 async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
-    let server = start_listening(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
+    let server = start_test_http_listener(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
     // Make a shard leaderless, so that the query blocks and keeps its connection busy.
     server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
 
@@ -223,7 +223,7 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
     }
     assert!(stalled_bytes < 1_000 * (64 << 10), "the stalled client received the whole response");
 
-    // The freed connection permit lets another client in.
+    // Disconnecting the stalled client made room under the connection limit for another client.
     let mut third = send_request().await;
     assert!(third.read(&mut buffer).await.unwrap() > 0);
     let mut text = String::new();
@@ -237,7 +237,7 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
 
 #[tokio::test]
 async fn garbage_and_huge_headers_affect_only_their_connection() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     for garbage in [
         b"\x16\x03\x01\x02\x00\x01".repeat(50),
         b"GET /".to_vec().repeat(1),
@@ -260,7 +260,7 @@ async fn garbage_and_huge_headers_affect_only_their_connection() {
 
 #[tokio::test]
 async fn unescaped_urls_are_accepted() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     // Send all requests over one connection, so that the server's scanner for unescaped URLs has to
     // skip a request body between two URLs.
@@ -277,7 +277,7 @@ async fn unescaped_urls_are_accepted() {
 
 #[tokio::test]
 async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
-    let server = start_listening(ListenLimits::default()).await;
+    let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
 
     let path = b"/api/v1/query?query=up<1\"";

@@ -8,7 +8,7 @@ use http::Request;
 
 use crate::support::{Server, TestResponse, build_test_server_with_settings};
 
-fn server_with_all_apis() -> Server {
+fn server_with_admin_and_lifecycle_apis() -> Server {
     let settings = api::Settings { admin_enabled: true, lifecycle_enabled: true, ..api::Settings::default() };
     build_test_server_with_settings(settings, Default::default())
 }
@@ -38,7 +38,7 @@ async fn send_request_with_example_params(
     }
 
     if path.ends_with("/read") {
-        let empty = formats::snappy::compress(&[]).unwrap();
+        let empty = formats::snappy::compress_snappy_block(&[]).unwrap();
         return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
     }
     if path.ends_with("/region") {
@@ -53,7 +53,7 @@ async fn send_request_with_example_params(
     }
     let is_import = path.contains("/import/") && method == "POST";
     if is_import || ["/write", "/push", "/receive"].iter().any(|end| path.ends_with(end)) {
-        let empty = formats::snappy::compress(&[]).unwrap();
+        let empty = formats::snappy::compress_snappy_block(&[]).unwrap();
         return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
     }
 
@@ -63,7 +63,7 @@ async fn send_request_with_example_params(
 
 #[tokio::test]
 async fn every_endpoint_responds_as_declared() {
-    let server = server_with_all_apis();
+    let server = server_with_admin_and_lifecycle_apis();
     let declared = all_http_endpoints();
     assert!(declared.len() > 60, "{}", declared.len());
     for endpoint in &declared {
@@ -78,8 +78,8 @@ async fn every_endpoint_responds_as_declared() {
                 ResponseMedia::Html => &[200, 303],
                 // The example ID matches no active query, so cancelling it returns 404.
                 _ if endpoint.path.contains("active_queries/") => &[404],
-                // An endpoint's methods after the first may be mutations that this server does not
-                // implement (501).
+                // An endpoint's HTTP methods other than the first may be mutating ones that this
+                // test server does not implement (501).
                 _ if index > 0 && endpoint.code == 200 => &[200, 501],
                 ResponseMedia::Protobuf if endpoint.code == 501 => &[501, 400, 415],
                 _ => &[endpoint.code],
@@ -102,21 +102,21 @@ async fn every_endpoint_responds_as_declared() {
             if endpoint.methods.contains(&method) || endpoint.path.starts_with("/debug") {
                 continue;
             }
-            let response = request_without_parameters(&server, endpoint, method).await;
+            let response = send_request_without_params(&server, endpoint, method).await;
             assert_eq!(response.status, 405, "{method} {}", endpoint.path);
             assert!(!response.header("allow").is_empty(), "{method} {}", endpoint.path);
         }
     }
 }
 
-async fn request_without_parameters(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
+async fn send_request_without_params(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
     let path = endpoint.path.replace("{name}", "job").replace(['{', '}', '*'], "");
     server.send_without_body(method, &path).await
 }
 
 #[tokio::test]
 async fn openapi_has_every_path_and_method() {
-    let server = server_with_all_apis();
+    let server = server_with_admin_and_lifecycle_apis();
     let response = server.get("/api/v1/openapi.yaml").await;
     assert_eq!(response.header("content-type"), "application/yaml; charset=utf-8");
     let text = response.body_text();

@@ -9,11 +9,11 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{build_test_server_with_settings, default_server};
+use crate::support::{build_test_server_with_settings, build_test_server_with_defaults};
 
 #[tokio::test]
 async fn health_and_readiness_endpoints_reflect_the_node_state() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for (path, text) in [("/-/healthy", "Isobar is Healthy.\n"), ("/-/ready", "Isobar is Ready.\n")] {
         let response = server.get(path).await;
         assert_eq!((response.status.as_u16(), response.body_text()), (200, text));
@@ -55,7 +55,7 @@ async fn health_and_readiness_endpoints_reflect_the_node_state() {
 
 #[tokio::test]
 async fn reload_and_quit_need_the_lifecycle_flag_and_post() {
-    let disabled = default_server();
+    let disabled = build_test_server_with_defaults();
     for path in ["/-/reload", "/-/quit"] {
         for method in ["POST", "PUT"] {
             let response = disabled.send_without_body(method, path).await;
@@ -88,7 +88,7 @@ async fn reload_and_quit_need_the_lifecycle_flag_and_post() {
 
 #[tokio::test]
 async fn own_metrics_are_served_in_both_exposition_formats() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     server.get("/api/v1/query?query=up").await;
     server.get("/api/v1/label/job/values").await;
 
@@ -113,7 +113,7 @@ async fn own_metrics_are_served_in_both_exposition_formats() {
 
 #[tokio::test]
 async fn status_endpoints_describe_the_node() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let build = server.get_response_data("/api/v1/status/buildinfo").await;
     assert_eq!((&build["version"], &build["isobarVersion"]), (&json!("3.16.0"), &json!("0.1.0")));
     assert!(build.get("features").is_none(), "Grafana treats a server with features as Mimir");
@@ -156,8 +156,8 @@ async fn status_endpoints_describe_the_node() {
 }
 
 #[tokio::test]
-async fn targets_are_filtered_by_state_and_pool() {
-    let server = default_server();
+async fn targets_api_filters_by_state_and_scrape_pool() {
+    let server = build_test_server_with_defaults();
     let all = server.get_response_data("/api/v1/targets").await;
     assert_eq!(all["activeTargets"].as_array().unwrap().len(), 2);
     assert_eq!(
@@ -224,7 +224,7 @@ async fn targets_are_filtered_by_state_and_pool() {
 
 #[tokio::test]
 async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for path in ["/", "/query?g0.expr=up"] {
         let home = server.get(path).await;
         assert!(home.status.is_redirection());
@@ -293,7 +293,7 @@ async fn cors_allows_only_matching_origins() {
             .await
     };
 
-    let closed = default_server();
+    let closed = build_test_server_with_defaults();
     assert_eq!(send_request(&closed, "GET").await.header("access-control-allow-origin"), "");
     assert_eq!(send_request(&closed, "OPTIONS").await.status, 204);
 
@@ -314,8 +314,8 @@ async fn cors_allows_only_matching_origins() {
 }
 
 #[tokio::test]
-async fn unsupported_methods_return_405() {
-    let server = default_server();
+async fn unsupported_http_methods_return_405() {
+    let server = build_test_server_with_defaults();
     for (method, path) in [
         ("DELETE", "/api/v1/query"),
         ("PUT", "/api/v1/labels"),
@@ -332,7 +332,7 @@ async fn unsupported_methods_return_405() {
 
 #[tokio::test]
 async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
-    let without_admin = default_server();
+    let without_admin = build_test_server_with_defaults();
     without_admin.readiness.set_lifecycle_state(ReadyState::NotReady);
     let response = without_admin.get("/api/v1/cluster/status").await;
     assert_eq!(response.status, 200);

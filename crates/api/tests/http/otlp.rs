@@ -10,7 +10,7 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
 use tower::ServiceExt as _;
 
-use super::support::{NOW, Server, TestResponse, build_test_server_with_settings, default_server};
+use super::support::{NOW, Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
@@ -50,7 +50,7 @@ fn take_stored_samples(server: &Server) -> Vec<String> {
 }
 
 /// Asserts that the server accepts a valid OTLP request and passes its sample to the sink.
-async fn assert_valid_request_is_stored(server: &Server) {
+async fn assert_valid_otlp_request_is_stored(server: &Server) {
     server.sink.batches.lock().clear();
     let response = send_post_request(server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!((response.status.as_u16(), response.body_text()), (200, "{}"));
@@ -61,9 +61,9 @@ async fn assert_valid_request_is_stored(server: &Server) {
 }
 
 #[tokio::test]
-async fn json_and_protobuf_are_accepted_at_both_paths() {
-    let server = default_server();
-    assert_valid_request_is_stored(&server).await;
+async fn otlp_json_and_protobuf_are_accepted_at_both_url_paths() {
+    let server = build_test_server_with_defaults();
+    assert_valid_otlp_request_is_stored(&server).await;
     let gzip_headers = [JSON, &[("content-encoding", "gzip")]].concat();
     let response = send_post_request(
         &server,
@@ -103,8 +103,8 @@ async fn json_and_protobuf_are_accepted_at_both_paths() {
 }
 
 #[tokio::test]
-async fn rejections_include_the_reason() {
-    let server = default_server();
+async fn rejected_otlp_requests_get_the_reason_in_the_response() {
+    let server = build_test_server_with_defaults();
     let assert_post_rejected = async |headers: &[(&str, &str)], body: Vec<u8>, code: u16, text: &str| {
         let response = send_post_request(&server, PATH, headers, body).await;
         assert_eq!(response.status, code, "{headers:?}: {}", String::from_utf8_lossy(&response.body));
@@ -174,14 +174,14 @@ async fn rejections_include_the_reason() {
     .await;
 
     assert!(server.sink.batches.lock().is_empty());
-    assert_valid_request_is_stored(&server).await;
+    assert_valid_otlp_request_is_stored(&server).await;
     let text = server.get("/metrics").await.body_text().to_owned();
     assert!(text.contains("isobar_otlp_failures_total{reason=\"media_type\"} 4\n"), "{text}");
 }
 
 #[tokio::test]
-async fn rejected_points_are_reported_as_partial_success() {
-    let server = default_server();
+async fn rejected_otlp_data_points_are_reported_as_partial_success() {
+    let server = build_test_server_with_defaults();
     let unspecified = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"g","gauge":{"dataPoints":[{"asInt":1}]}}]}]}]}"#;
@@ -211,11 +211,11 @@ async fn rejected_points_are_reported_as_partial_success() {
     assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "2"));
     assert_eq!(response.body_text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
     *server.sink.result.lock() = None;
-    assert_valid_request_is_stored(&server).await;
+    assert_valid_otlp_request_is_stored(&server).await;
 }
 
 #[tokio::test]
-async fn histograms_and_tenants_reach_the_sink() {
+async fn otlp_exponential_histogram_is_written_under_the_requested_tenant() {
     let server = build_test_server_with_settings(
         api::Settings { tenancy_enabled: true, ..api::Settings::default() },
         Default::default(),
@@ -245,8 +245,8 @@ async fn histograms_and_tenants_reach_the_sink() {
 }
 
 #[tokio::test]
-async fn multi_member_gzip_body_is_accepted() {
-    let server = default_server();
+async fn otlp_request_with_multi_member_gzip_body_is_accepted() {
+    let server = build_test_server_with_defaults();
     let body = [vec![b' '; 100_000], otlp_gauge_request_json(3.0)].concat();
     let (first, last) = body.split_at(body.len() - 10);
     let headers = [JSON, &[("content-encoding", "gzip")]].concat();
@@ -262,7 +262,7 @@ async fn multi_member_gzip_body_is_accepted() {
 }
 
 #[tokio::test]
-async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
+async fn otlp_grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
     let settings = api::Settings { route_prefix: "/prefix".into(), ..api::Settings::default() };
     let server = build_test_server_with_settings(settings, Default::default());
     let call = async |flag: u8, encoding: &str, message: &[u8]| {

@@ -4,11 +4,11 @@
 use api::Settings;
 use model::{TenantId, TimeRange};
 
-use crate::support::{assert_api_error_response, build_test_server_with_settings, default_server};
+use crate::support::{assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
 
 #[tokio::test]
 async fn read_endpoints_without_data_return_well_formed_responses() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for (path, data) in [
         ("rules", r#"{"groups":[]}"#),
         ("alerts", r#"{"alerts":[]}"#),
@@ -58,7 +58,7 @@ async fn read_endpoints_without_data_return_well_formed_responses() {
 
 #[tokio::test]
 async fn unimplemented_mutating_endpoints_return_501() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for (method, path) in [
         ("POST", "/api/v2/alerts"),
         ("POST", "/api/v2/silences"),
@@ -76,7 +76,7 @@ async fn unimplemented_mutating_endpoints_return_501() {
 
 #[tokio::test]
 async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
-    let without_admin = default_server();
+    let without_admin = build_test_server_with_defaults();
     let with_admin = build_test_server_with_settings(
         Settings { admin_enabled: true, ..Settings::default() },
         Default::default(),
@@ -149,7 +149,7 @@ async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
         Settings { route_prefix, external_path, ..Settings::default() },
         Default::default(),
     );
-    let plain = default_server();
+    let plain = build_test_server_with_defaults();
     for (server, method, path, location) in [
         (&plain, "GET", "//api/v1//query?query=a//b", "/api/v1/query?query=a//b"),
         (&plain, "POST", "/api/v1/write/", "/api/v1/write"),

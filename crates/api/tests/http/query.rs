@@ -6,11 +6,11 @@ use axum::body::Body;
 use http::Request;
 use serde_json::json;
 
-use crate::support::{NOW, assert_api_error_response, build_test_server_with_settings, default_server};
+use crate::support::{NOW, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
 
 #[tokio::test]
 async fn instant_queries_work_by_get_and_form_post() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let time = "1700000000";
     let up = server.get_response_data(&format!("/api/v1/query?query=up&time={time}")).await;
     let value = |instance: &str, value: &str| json!({"metric": {"__name__": "up", "instance": instance, "job": "x"}, "value": [1_700_000_000, value]});
@@ -41,7 +41,7 @@ async fn instant_queries_work_by_get_and_form_post() {
 
 #[tokio::test]
 async fn range_query_supports_limit_and_stats_parameters() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let path = "/api/v1/query_range?query=up&start=1699999940&end=1700000000&step=30";
     let all = server.get_response_data(path).await;
     assert_eq!(all["resultType"], "matrix");
@@ -68,8 +68,8 @@ async fn range_query_supports_limit_and_stats_parameters() {
 }
 
 #[tokio::test]
-async fn a_query_is_explained_without_being_evaluated() {
-    let server = default_server();
+async fn query_explain_endpoint_returns_the_plan_without_evaluating_it() {
+    let server = build_test_server_with_defaults();
     let path = "/api/v1/query_explain?query=sum(up)%20%2F%20scalar(rate(x%5B5m%5D))&start=10&end=40&step=15";
     let plan = server.get_response_data(path).await;
     assert_eq!(plan["root"], "part_0 / scalar(part_1)");
@@ -84,7 +84,7 @@ async fn a_query_is_explained_without_being_evaluated() {
 
 #[tokio::test]
 async fn invalid_parameters_get_prometheus_error_messages() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let range = "start=0&end=10&step=1";
     for (path, text) in [
         (
@@ -160,7 +160,7 @@ async fn invalid_parameters_get_prometheus_error_messages() {
 
 #[tokio::test]
 async fn timed_pathological_queries_are_rejected_quickly() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let deep = "(".repeat(40_000) + "1" + &")".repeat(20_000);
     let nested = "abs(".repeat(10_000) + "1" + &")".repeat(10_000);
     let unary = "-".repeat(60_000) + "1";
@@ -199,7 +199,7 @@ async fn timed_pathological_queries_are_rejected_quickly() {
 
 #[tokio::test]
 async fn execution_errors_return_422_and_unavailable_shards_503() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     server.assert_get_rejected("/api/v1/query?query=label_replace(up,%22job%22,%22y%22,%22instance%22,%22.*%22)%20*%20on(job)%20up", 422, "execution", "many-to-many").await;
     server.reader.is_down.store(true, Ordering::Relaxed);
     let response = server.get("/api/v1/query?query=up&timeout=100ms").await;
@@ -226,7 +226,7 @@ async fn a_query_that_needs_too_much_memory_fails() {
 
 #[tokio::test]
 async fn series_and_label_endpoints_filter_and_limit() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let up = |instance: &str| json!({"__name__": "up", "instance": instance, "job": "x"});
     assert_eq!(server.get_response_data("/api/v1/series?match[]=up").await, json!([up("a:1"), up("b:1")]));
     assert_eq!(
@@ -274,8 +274,8 @@ async fn series_and_label_endpoints_filter_and_limit() {
 }
 
 #[tokio::test]
-async fn metadata_format_and_parse_endpoints_return_their_data() {
-    let server = default_server();
+async fn metadata_format_query_and_parse_query_endpoints_return_expected_json() {
+    let server = build_test_server_with_defaults();
     let entry = json!([{"type": "counter", "unit": "", "help": "Requests \"seen\""}]);
     assert_eq!(server.get_response_data("/api/v1/metadata").await, json!({"requests_total": entry}));
     assert_eq!(server.get_response_data("/api/v1/metadata?metric=up").await, json!({}));
@@ -293,7 +293,7 @@ async fn metadata_format_and_parse_endpoints_return_their_data() {
 
 #[tokio::test]
 async fn large_responses_are_gzipped_on_request() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let path = "/api/v1/query_range?query=up&start=1699999000&end=1700000000&step=1";
     let plain = server.get(path).await;
     assert_eq!(plain.header("content-encoding"), "");
@@ -313,7 +313,7 @@ async fn large_responses_are_gzipped_on_request() {
 
 #[tokio::test]
 async fn active_queries_are_listed_and_cancelled() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     assert_eq!(server.get_response_data("/api/v1/status/active_queries").await, json!([]));
     let missing = server.send_without_body("DELETE", "/api/v1/status/active_queries/12").await;
     assert_api_error_response(&missing, 404, "not_found", "no active query with ID \"12\"", "delete");

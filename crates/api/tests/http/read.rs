@@ -7,7 +7,7 @@ use model::Labels;
 use api::Settings;
 
 use crate::support::{
-    NOW, Server, TestResponse, build_test_server_with_settings, default_server, labels_from_pairs,
+    NOW, Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults, labels_from_pairs,
 };
 
 fn append_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -51,7 +51,7 @@ fn encode_read_request(queries: &[Query<'_>], accepted: &[u8]) -> Vec<u8> {
 }
 
 async fn send_read_request(server: &Server, body: &[u8]) -> TestResponse {
-    let compressed = formats::snappy::compress(body).unwrap();
+    let compressed = formats::snappy::compress_snappy_block(body).unwrap();
     server.send_request(Request::post("/api/v1/read").body(Body::from(compressed)).unwrap()).await
 }
 
@@ -102,7 +102,7 @@ fn format_labels(series: &[(u64, Vec<u8>)]) -> String {
 
 #[tokio::test]
 async fn remote_read_returns_samples_with_external_labels_per_query() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     *server.external_labels.lock() = labels_from_pairs(&[("region", "eu"), ("job", "never seen")]);
     let minute = (NOW - 60_000, NOW);
     let body = encode_read_request(
@@ -122,7 +122,7 @@ async fn remote_read_returns_samples_with_external_labels_per_query() {
         ("application/x-protobuf", "snappy")
     );
 
-    let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+    let plain = formats::snappy::decompress_snappy_block(&response.body, 1 << 20).unwrap();
     let results: Vec<Vec<(u64, Vec<u8>)>> =
         decode_protobuf_fields(&plain).iter().map(|(_, b)| decode_protobuf_fields(b)).collect();
     assert_eq!(results.iter().map(Vec::len).collect::<Vec<_>>(), [2, 0, 0, 1]);
@@ -136,7 +136,7 @@ async fn remote_read_returns_samples_with_external_labels_per_query() {
 
 #[tokio::test]
 async fn remote_read_matchers_apply_to_external_labels() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     *server.external_labels.lock() = labels_from_pairs(&[("region", "eu")]);
     let ups = ["__name__=up,instance=a:1,job=x,region=eu", "__name__=up,instance=b:1,job=x,region=eu"];
     let late = "__name__=late,region=own";
@@ -156,7 +156,7 @@ async fn remote_read_matchers_apply_to_external_labels() {
         let series: &[(u8, &str, &str)] = &[(2, "__name__", "up|late"), (operator, "region", value)];
         let response =
             send_read_request(&server, &encode_read_request(&[(NOW - 60_000, NOW, series)], &[])).await;
-        let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+        let plain = formats::snappy::decompress_snappy_block(&response.body, 1 << 20).unwrap();
         let actual: Vec<String> = decode_protobuf_fields(&decode_protobuf_fields(&plain)[0].1)
             .iter()
             .map(|(_, encoded)| format_labels(&decode_protobuf_fields(encoded)))
@@ -164,19 +164,20 @@ async fn remote_read_matchers_apply_to_external_labels() {
         assert_eq!(actual, expected, "operator {operator} {value:?}");
     }
 
-    // With only a matcher on the external label, all series match except those with another region.
+    // If the only matcher is on the external label `region`, all series match except those whose
+    // own `region` label has another value.
     let response =
         send_read_request(&server, &encode_read_request(&[(NOW - 60_000, NOW, &[(0, "region", "eu")])], &[]))
             .await;
-    let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+    let plain = formats::snappy::decompress_snappy_block(&response.body, 1 << 20).unwrap();
     assert!(decode_protobuf_fields(&decode_protobuf_fields(&plain)[0].1).len() > 3);
 }
 
 #[tokio::test]
-async fn streamed_chunks_are_sorted_by_labels() {
-    let server = default_server();
+async fn streamed_remote_read_returns_series_sorted_by_labels() {
+    let server = build_test_server_with_defaults();
     let body = encode_read_request(&[(0, NOW, &[(2, "__name__", "up|latency")])], &[1, 0]);
-    let compressed = formats::snappy::compress(&body).unwrap();
+    let compressed = formats::snappy::compress_snappy_block(&body).unwrap();
     let http_request =
         Request::post("/api/v1/read").header("accept-encoding", "gzip").body(Body::from(compressed)).unwrap();
     let response = server.send_request(http_request).await;
@@ -215,7 +216,7 @@ async fn streamed_chunks_are_sorted_by_labels() {
 }
 
 #[tokio::test]
-async fn invalid_reads_are_rejected_in_plain_text_and_later_reads_work() {
+async fn invalid_remote_reads_are_rejected_in_plain_text_and_later_reads_work() {
     let server = build_test_server_with_settings(
         Settings { max_read_samples: 10, ..Settings::default() },
         Default::default(),
@@ -253,7 +254,7 @@ async fn invalid_reads_are_rejected_in_plain_text_and_later_reads_work() {
 
     let good = send_read_request(&server, &encode_read_request(&[(NOW - 15_000, NOW, up)], &[])).await;
     assert_eq!(good.status, 200);
-    let plain = formats::snappy::decompress(&good.body, 1 << 20).unwrap();
+    let plain = formats::snappy::decompress_snappy_block(&good.body, 1 << 20).unwrap();
     assert_eq!(decode_protobuf_fields(&decode_protobuf_fields(&plain)[0].1).len(), 2);
 }
 
@@ -264,7 +265,7 @@ async fn send_federate_request(server: &Server, query: &str, accept: &str) -> Te
 
 #[tokio::test]
 async fn federation_returns_sorted_latest_samples_with_external_labels() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let selectors = "match[]=up&match[]=%7B__name__%3D~%22up|late|gone|latency|sizes%22%7D";
     let plain = send_federate_request(&server, selectors, "").await;
     assert_eq!(plain.status, 200);

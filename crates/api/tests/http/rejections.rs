@@ -13,7 +13,7 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use serde_json::{Value, json};
 
-use crate::support::{Server, TestResponse, build_test_server_with_settings, default_server};
+use crate::support::{Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
 use crate::write::{encode_protobuf_field, snappy_compress};
 
 const WRITE: &str = "/api/v1/write";
@@ -43,7 +43,7 @@ async fn post_and_return_status(
 }
 
 /// Returns the given `fields` of each listed rejection, sorted.
-async fn fetch_rejection_fields(
+async fn fetch_fields_of_rejected_writes(
     server: &Server,
     path: &str,
     headers: &[(&str, &str)],
@@ -66,8 +66,8 @@ async fn assert_rejection_counters(server: &Server, remote_write: u64, otlp: u64
 }
 
 #[tokio::test]
-async fn every_kind_of_rejection_is_listed_and_counted() {
-    let server = default_server();
+async fn every_kind_of_rejected_write_is_listed_and_counted() {
+    let server = build_test_server_with_defaults();
     assert_rejection_counters(&server, 0, 0).await;
     let report = WriteReport {
         rejected: [(RejectReason::TooOld, 2), (RejectReason::OutOfOrder, 1)].into(),
@@ -90,7 +90,7 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
         );
     }
     assert_eq!(
-        fetch_rejection_fields(
+        fetch_fields_of_rejected_writes(
             &server,
             LIST,
             &[],
@@ -112,7 +112,7 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
         {"name":"b","gauge":{"dataPoints":[{"asDouble":null}]}}]}]}]}"#;
     assert_eq!(post_and_return_status(&server, OTLP, &[JSON], points).await, 200);
     assert_eq!(
-        fetch_rejection_fields(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
+        fetch_fields_of_rejected_writes(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
         json!([
             ["otlp", "media_type", 0],
             ["otlp", "no_value", 1],
@@ -161,7 +161,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
         (all, &[admin], json!([["", ""], ["", "alice"], ["a", "alice"], ["b", "admin"]])),
     ] {
         assert_eq!(
-            fetch_rejection_fields(&server, path, headers, &["tenant", "user"]).await,
+            fetch_fields_of_rejected_writes(&server, path, headers, &["tenant", "user"]).await,
             expected,
             "{path} {headers:?}"
         );
@@ -171,7 +171,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
 
 #[tokio::test]
 async fn aborted_body_and_rate_limit_are_retryable() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
     server.web.store(Arc::new(Web::new(WebSettings { rate_limit, ..WebSettings::default() }).unwrap()));
 
@@ -186,7 +186,7 @@ async fn aborted_body_and_rate_limit_are_retryable() {
 
     server.web.store(Arc::new(Web::new(WebSettings::default()).unwrap()));
     assert_eq!(
-        fetch_rejection_fields(&server, LIST, &[], &["reason"]).await,
+        fetch_fields_of_rejected_writes(&server, LIST, &[], &["reason"]).await,
         Value::from(vec![json!(["unavailable"]); 4])
     );
     assert_rejection_counters(&server, 0, 0).await;

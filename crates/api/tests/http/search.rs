@@ -5,9 +5,9 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::support::{Server, assert_api_error_response, build_test_server_with_settings, default_server};
+use crate::support::{Server, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
 
-async fn fetch_search_result_lines(server: &Server, path: &str) -> Vec<Value> {
+async fn fetch_search_api_ndjson_lines(server: &Server, path: &str) -> Vec<Value> {
     let response = server.get(&format!("/api/v1/search/{path}")).await;
     assert_eq!(response.status, 200, "{}", response.body_text());
     assert_eq!(response.header("content-type"), "application/x-ndjson; charset=utf-8");
@@ -15,44 +15,44 @@ async fn fetch_search_result_lines(server: &Server, path: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn search_streams_batches_then_a_final_status() {
-    let server = default_server();
-    let all = fetch_search_result_lines(&server, "metric_names").await;
+async fn metric_name_search_streams_result_batches_then_a_final_status() {
+    let server = build_test_server_with_defaults();
+    let all = fetch_search_api_ndjson_lines(&server, "metric_names").await;
     assert_eq!(all.len(), 2);
     let names: Vec<&str> =
         all[0]["results"].as_array().unwrap().iter().map(|r| r["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["gone", "late", "latency", "requests_total", "sizes", "up"]);
     assert_eq!(all[1], json!({"status": "success", "has_more": false}));
 
-    let truncated = fetch_search_result_lines(&server, "metric_names?limit=3&batch_size=2").await;
+    let truncated = fetch_search_api_ndjson_lines(&server, "metric_names?limit=3&batch_size=2").await;
     assert_eq!(truncated.len(), 3);
     assert_eq!(truncated[1]["results"], json!([{"name": "latency"}]));
     assert_eq!(truncated[2]["has_more"], true);
 
     let scored =
-        fetch_search_result_lines(&server, "metric_names?search[]=lat&sort_by=score&include_score=true")
+        fetch_search_api_ndjson_lines(&server, "metric_names?search[]=lat&sort_by=score&include_score=true")
             .await;
     assert_eq!(scored[0]["results"], json!([{"name": "late", "score": 1}, {"name": "latency", "score": 1}]));
     let described =
-        fetch_search_result_lines(&server, "metric_names?search[]=requests&include_metadata=true").await;
+        fetch_search_api_ndjson_lines(&server, "metric_names?search[]=requests&include_metadata=true").await;
     assert_eq!(
         described[0]["results"],
         json!([{"name": "requests_total", "type": "counter", "help": "Requests \"seen\""}])
     );
 
-    let none = fetch_search_result_lines(&server, "metric_names?search[]=zzz").await;
+    let none = fetch_search_api_ndjson_lines(&server, "metric_names?search[]=zzz").await;
     assert_eq!(none, [json!({"results": []}), json!({"status": "success", "has_more": false})]);
     let values =
-        fetch_search_result_lines(&server, "label_values?label=instance&sort_by=alpha&sort_dir=dsc").await;
+        fetch_search_api_ndjson_lines(&server, "label_values?label=instance&sort_by=alpha&sort_dir=dsc").await;
     assert_eq!(values[0]["results"], json!([{"value": "b:1"}, {"value": "a:1"}]));
     let labels =
-        fetch_search_result_lines(&server, "label_names?match[]=up&search[]=INST&case_sensitive=false").await;
+        fetch_search_api_ndjson_lines(&server, "label_names?match[]=up&search[]=INST&case_sensitive=false").await;
     assert_eq!(labels[0]["results"], json!([{"name": "instance"}]));
 }
 
 #[tokio::test]
-async fn invalid_searches_are_rejected_before_reading() {
-    let server = default_server();
+async fn search_api_rejects_invalid_parameters_before_reading_series() {
+    let server = build_test_server_with_defaults();
     let terms = "search[]=a&".repeat(33);
     for (query, text) in [
         ("fuzz_threshold=101", "invalid fuzz_threshold \"101\": must be 0-100"),
@@ -80,13 +80,13 @@ async fn invalid_searches_are_rejected_before_reading() {
             "missing required parameter \"label\"",
         )
         .await;
-    let wide = fetch_search_result_lines(&server, "metric_names?batch_size=99999999999").await;
+    let wide = fetch_search_api_ndjson_lines(&server, "metric_names?batch_size=99999999999").await;
     assert_eq!(wide.len(), 2, "an oversized batch size is clamped");
 }
 
 #[tokio::test]
 async fn target_metadata_and_relabel_steps_are_listed() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let all = server.get_response_data("/api/v1/targets/metadata").await;
     assert_eq!(all.as_array().unwrap().len(), 3);
     assert_eq!(
@@ -175,7 +175,7 @@ async fn with_tenancy_only_the_default_tenant_sees_targets() {
 
 #[tokio::test]
 async fn notifications_are_listed_and_streamed() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     server.notifications.set_banner_active("something holds", true, 1_000);
     let expected = json!({"text": "something holds", "date": "1970-01-01T00:00:01Z", "active": true});
     assert_eq!(server.get_response_data("/api/v1/notifications").await, json!([expected]));

@@ -232,11 +232,11 @@ impl model::seam::PieceStream for NoPieces {
 }
 
 impl model::seam::BackupSource for Storage {
-    fn backup_plan(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
         Box::pin(async { Ok(model::seam::BackupPlan { cluster_id: "1".into(), groups: vec![0] }) })
     }
 
-    fn export_group(
+    fn export_raft_group_snapshot(
         &self,
         _: u64,
         _: Vec<u128>,
@@ -482,7 +482,7 @@ impl UiSource for Ui {
     }
 }
 
-pub(crate) fn default_server() -> Server {
+pub(crate) fn build_test_server_with_defaults() -> Server {
     build_test_server_with_settings(Settings::default(), query::Config::default())
 }
 

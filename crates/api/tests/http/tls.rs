@@ -17,7 +17,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion, version};
 use tokio_util::sync::CancellationToken;
 
-use crate::support::default_server;
+use crate::support::build_test_server_with_defaults;
 
 /// A certificate authority and its certificate in PEM.
 struct Authority(Issuer<'static, KeyPair>, String);
@@ -63,7 +63,7 @@ fn web_config_with_tls(tls: TlsServerSettings) -> Web {
 }
 
 async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
-    let inner = default_server();
+    let inner = build_test_server_with_defaults();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let source: WebSource = Arc::new(ArcSwap::from_pointee(web_config_with_tls(tls)));
@@ -85,7 +85,7 @@ async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
 
 /// Sends a request over TLS. Returns the status line and the negotiated ALPN protocol, or the error
 /// if there is no response.
-async fn request_over_tls(
+async fn send_https_request(
     server: &ListeningServer,
     ca: &Authority,
     client: Option<&CertifiedKey>,
@@ -135,7 +135,7 @@ async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
     let ca = Authority::new();
     let other = Authority::new();
     let listening = listen_with_tls(tls_settings(&ca.issue_certificate("localhost"))).await;
-    let (head, protocol) = request_over_tls(&listening, &ca, None, BOTH_VERSIONS).await.unwrap();
+    let (head, protocol) = send_https_request(&listening, &ca, None, BOTH_VERSIONS).await.unwrap();
     assert_eq!((head.as_str(), protocol.as_deref()), ("HTTP/1.1 200 OK", Some(b"http/1.1".as_slice())));
     let mut plain = TcpStream::connect(listening.address).await.unwrap();
     plain.write_all(b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
@@ -143,10 +143,10 @@ async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
     let _ = plain.read_to_end(&mut response).await;
     assert!(!response.starts_with(b"HTTP"), "{:?}", String::from_utf8_lossy(&response));
 
-    assert!(request_over_tls(&listening, &other, None, BOTH_VERSIONS).await.is_err());
+    assert!(send_https_request(&listening, &other, None, BOTH_VERSIONS).await.is_err());
     listening.web.store(Arc::new(web_config_with_tls(tls_settings(&other.issue_certificate("localhost")))));
-    assert!(request_over_tls(&listening, &other, None, BOTH_VERSIONS).await.is_ok());
-    assert!(request_over_tls(&listening, &ca, None, BOTH_VERSIONS).await.is_err());
+    assert!(send_https_request(&listening, &other, None, BOTH_VERSIONS).await.is_ok());
+    assert!(send_https_request(&listening, &ca, None, BOTH_VERSIONS).await.is_err());
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
         let listening =
             listen_with_tls(TlsServerSettings { client_auth, client_allowed_sans, ..base.clone() }).await;
         for (client, expected) in clients.iter().zip(expected) {
-            let result = request_over_tls(&listening, &ca, *client, BOTH_VERSIONS).await;
+            let result = send_https_request(&listening, &ca, *client, BOTH_VERSIONS).await;
             assert_eq!(result.is_ok_and(|(head, _)| head == "HTTP/1.1 200 OK"), expected, "{client_auth:?}");
         }
     }
@@ -182,8 +182,8 @@ async fn tls_versions_and_cipher_suites_apply_and_invalid_settings_are_rejected(
     let ca = Authority::new();
     let base = tls_settings(&ca.issue_certificate("localhost"));
     let only13 = listen_with_tls(TlsServerSettings { min_version: TlsVersion::Tls13, ..base.clone() }).await;
-    assert!(request_over_tls(&only13, &ca, None, &[&version::TLS12]).await.is_err());
-    assert!(request_over_tls(&only13, &ca, None, &[&version::TLS13]).await.is_ok());
+    assert!(send_https_request(&only13, &ca, None, &[&version::TLS12]).await.is_err());
+    assert!(send_https_request(&only13, &ca, None, &[&version::TLS13]).await.is_ok());
 
     let suites = vec![
         "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384".to_owned(),
@@ -191,8 +191,8 @@ async fn tls_versions_and_cipher_suites_apply_and_invalid_settings_are_rejected(
     ];
     let old = TlsServerSettings { max_version: TlsVersion::Tls12, cipher_suites: suites, ..base.clone() };
     let only12 = listen_with_tls(old.clone()).await;
-    assert!(request_over_tls(&only12, &ca, None, &[&version::TLS12]).await.is_ok());
-    assert!(request_over_tls(&only12, &ca, None, &[&version::TLS13]).await.is_err());
+    assert!(send_https_request(&only12, &ca, None, &[&version::TLS12]).await.is_ok());
+    assert!(send_https_request(&only12, &ca, None, &[&version::TLS13]).await.is_err());
 
     let config_error = |tls: TlsServerSettings| {
         Web::new(WebSettings { tls: Some(tls), ..WebSettings::default() }).unwrap_err()

@@ -12,7 +12,7 @@ use model::TenantId;
 use model::regex::Regex;
 
 use crate::support::{
-    Server, TestResponse, assert_api_error_response, build_test_server_with_settings, default_server,
+    Server, TestResponse, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults,
 };
 
 fn set_web_settings(server: &Server, settings: WebSettings) {
@@ -36,7 +36,7 @@ const INVALID_AUTH: &str = "Basic YWxpY2U6d3Jvbmc=";
 
 #[tokio::test]
 async fn configured_users_make_every_path_require_a_password() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 200);
 
     set_web_settings(&server, web_settings_with_test_user());
@@ -58,7 +58,7 @@ async fn configured_users_make_every_path_require_a_password() {
 
 #[tokio::test]
 async fn configured_headers_are_added_to_every_response() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let headers = [("X-Frame-Options", "deny"), ("Strict-Transport-Security", "max-age=1")];
     let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     set_web_settings(&server, WebSettings { headers, ..web_settings_with_test_user() });
@@ -74,7 +74,7 @@ async fn configured_headers_are_added_to_every_response() {
 
 #[tokio::test]
 async fn requests_over_the_rate_limit_get_429() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
     set_web_settings(&server, WebSettings { rate_limit, ..WebSettings::default() });
     let mut codes = Vec::new();
@@ -85,7 +85,7 @@ async fn requests_over_the_rate_limit_get_429() {
 }
 
 #[test]
-fn settings_and_errors_show_no_secret() {
+fn web_config_debug_output_and_errors_hide_password_hashes() {
     let hash = bcrypt::hash("secret", 4).unwrap();
     assert!(!format!("{:?}", Web::new(web_settings_with_test_user()).unwrap()).contains("$2"));
     let short = hash[..50].to_owned();
@@ -101,7 +101,7 @@ async fn post_with_headers(server: &Server, path: &str, headers: &[(&str, &str)]
 }
 
 #[tokio::test]
-async fn cross_site_changes_are_rejected() {
+async fn state_changing_cross_site_requests_are_rejected() {
     let settings = Settings { admin_enabled: true, lifecycle_enabled: true, ..Settings::default() };
     let server = build_test_server_with_settings(settings.clone(), Default::default());
     let changes = [
@@ -182,7 +182,7 @@ async fn users_are_restricted_to_their_tenants() {
     let headers_for = |tenant: &'static str| vec![("authorization", VALID_AUTH), ("x-scope-orgid", tenant)];
 
     set_web_settings(&server, restricted_to(&["a"]));
-    let empty = formats::snappy::compress(&[]).unwrap();
+    let empty = formats::snappy::compress_snappy_block(&[]).unwrap();
     let bodies =
         [("/api/v1/write", &empty), ("/api/v1/read", &empty), ("/api/v1/query?query=1", &Vec::new())];
     for (path, body) in bodies {
@@ -266,7 +266,7 @@ async fn users_are_restricted_to_their_tenants() {
 
 #[tokio::test]
 async fn reload_that_removes_authentication_is_rejected_and_reported() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let users = web_settings_with_test_user();
     let metric = async || {
         let text = get_with_authorization(&server, "/metrics", VALID_AUTH).await.body_text().to_owned();

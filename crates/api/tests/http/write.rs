@@ -9,7 +9,7 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Code, Failure};
 
 use crate::support::{
-    Server, TestResponse, build_test_server_with_settings, default_server, labels_from_pairs,
+    Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults, labels_from_pairs,
 };
 
 pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -40,7 +40,7 @@ fn encode_write_request(pairs: &[(&str, &str)], value: f64) -> Vec<u8> {
 }
 
 pub(crate) fn snappy_compress(body: &[u8]) -> Vec<u8> {
-    formats::snappy::compress(body).unwrap()
+    formats::snappy::compress_snappy_block(body).unwrap()
 }
 
 async fn send_post_request(
@@ -74,8 +74,8 @@ async fn assert_write_succeeds(server: &Server) {
 }
 
 #[tokio::test]
-async fn write_reaches_the_sink_at_all_three_paths() {
-    let server = default_server();
+async fn remote_write_is_accepted_at_the_write_push_and_receive_paths() {
+    let server = build_test_server_with_defaults();
     for path in ["/api/v1/write", "/api/v1/push", "/api/v1/receive"] {
         let response = send_post_request(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
         assert_eq!((response.status.as_u16(), response.body_text()), (204, ""), "{path}");
@@ -95,7 +95,7 @@ async fn write_reaches_the_sink_at_all_three_paths() {
 
 #[tokio::test]
 async fn unsupported_media_types_return_415() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for (headers, text) in [
         (vec![("content-type", "application/json")], "application/x-protobuf"),
         (vec![("content-type", "application/x-protobuf;proto=some.Other")], "protobuf message"),
@@ -117,7 +117,7 @@ async fn unsupported_media_types_return_415() {
 
 #[tokio::test]
 async fn malformed_bodies_return_400_and_oversized_bodies_413() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00];
     let mut truncated = write_request_for_up_metric(1.0);
     truncated.truncate(truncated.len() - 3);
@@ -143,8 +143,8 @@ async fn malformed_bodies_return_400_and_oversized_bodies_413() {
 }
 
 #[tokio::test]
-async fn sink_results_map_to_status_codes() {
-    let server = default_server();
+async fn remote_write_outcomes_map_to_http_status_codes() {
+    let server = build_test_server_with_defaults();
     let assert_response_for =
         async |result: Result<WriteReport, Failure>, code: u16, text: &str, retry: &str| {
             *server.sink.result.lock() = Some(result);
@@ -188,7 +188,7 @@ async fn sink_results_map_to_status_codes() {
 
 #[tokio::test]
 async fn a_panic_fails_only_its_request() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     assert_eq!(
         send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(666.0))
             .await
@@ -200,7 +200,7 @@ async fn a_panic_fails_only_its_request() {
 }
 
 #[tokio::test]
-async fn memory_for_requests_is_bounded() {
+async fn concurrent_remote_write_over_the_memory_limit_returns_503() {
     let settings = api::Settings { max_writes_held_bytes: 50, ..api::Settings::default() };
     let server = build_test_server_with_settings(settings, Default::default());
 
@@ -232,7 +232,7 @@ async fn tenant_header_applies_only_with_tenancy_enabled() {
         server.sink.batches.lock().pop().unwrap().tenant.as_str().to_owned()
     };
     let named = [V1_HEADERS, &[("x-scope-orgid", "team-a")]].concat();
-    let off = default_server();
+    let off = build_test_server_with_defaults();
     assert_eq!(
         tenant(
             &send_post_request(&off, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await,

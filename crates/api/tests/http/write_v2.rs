@@ -5,7 +5,7 @@ use model::seam::fake::RecordingSink;
 use model::seam::{Counts, RejectReason, WriteReport};
 use model::{Failure, Labels};
 
-use crate::support::{Server, TestResponse, default_server, labels_from_pairs};
+use crate::support::{Server, TestResponse, build_test_server_with_defaults, labels_from_pairs};
 use crate::write::{encode_protobuf_field, snappy_compress};
 
 const V2_HEADERS: &[(&str, &str)] = &[
@@ -80,7 +80,7 @@ async fn assert_write_succeeds(server: &Server) {
 
 #[tokio::test]
 async fn samples_histograms_exemplars_and_metadata_reach_the_sink() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let histogram = encode_protobuf_field(
         3,
         &[
@@ -128,8 +128,8 @@ async fn samples_histograms_exemplars_and_metadata_reach_the_sink() {
 }
 
 #[tokio::test]
-async fn malformed_requests_store_nothing_and_report_zero_written() {
-    let server = default_server();
+async fn malformed_remote_write_v2_requests_store_nothing_and_report_zero_written() {
+    let server = build_test_server_with_defaults();
     let request_with =
         |refs: &[u8], parts: &[Vec<u8>]| [encode_symbols(&SYMBOLS), encode_series(refs, parts)].concat();
     let metadata = |number: u8, value| encode_protobuf_field(5, &encode_varint_field(number, value));
@@ -164,8 +164,8 @@ async fn malformed_requests_store_nothing_and_report_zero_written() {
 }
 
 #[tokio::test]
-async fn symbol_expansion_is_limited() {
-    let server = default_server();
+async fn remote_write_v2_request_whose_symbols_expand_too_much_is_rejected() {
+    let server = build_test_server_with_defaults();
     // A 64 KiB value referenced by each of 10,000 series expands 150 KB to 640 MB of labels.
     let long = "v".repeat(64 << 10);
     let mut body = encode_symbols(&["", "__name__", &long]);
@@ -188,8 +188,8 @@ async fn symbol_expansion_is_limited() {
 }
 
 #[tokio::test]
-async fn empty_series_is_reported_and_the_rest_is_stored() {
-    let server = default_server();
+async fn remote_write_v2_reports_a_series_without_samples_and_stores_the_rest() {
+    let server = build_test_server_with_defaults();
     let exemplar = encode_protobuf_field(
         4,
         &[encode_protobuf_field(1, &[5, 4]), encode_double_field(2, 0.5), encode_varint_field(3, 900)]
@@ -216,8 +216,8 @@ async fn empty_series_is_reported_and_the_rest_is_stored() {
 }
 
 #[tokio::test]
-async fn written_count_headers_report_partial_writes() {
-    let server = default_server();
+async fn remote_write_v2_response_headers_count_partial_writes() {
+    let server = build_test_server_with_defaults();
     let stored = Counts { samples: 7, histograms: 2, exemplars: 1 };
     let mut report = WriteReport { written: stored, ..WriteReport::default() };
     report.rejected.insert(RejectReason::InvalidHistogram, 1);
@@ -236,7 +236,7 @@ async fn written_count_headers_report_partial_writes() {
 
 #[tokio::test]
 async fn out_of_order_exemplars_do_not_fail_a_v1_request() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     let mut report = WriteReport::default();
     report.rejected.insert(RejectReason::OutOfOrderExemplar, 1);
     *server.sink.result.lock() = Some(Ok(report));
@@ -249,7 +249,7 @@ async fn out_of_order_exemplars_do_not_fail_a_v1_request() {
 
 #[tokio::test]
 async fn content_type_selects_the_protobuf_message() {
-    let server = default_server();
+    let server = build_test_server_with_defaults();
     for (content_type, encoding, code) in [
         ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "snappy", 204),
         ("application/x-protobuf; proto=io.prometheus.write.v2.Request", "snappy", 204),

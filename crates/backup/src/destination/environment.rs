@@ -13,8 +13,9 @@ impl S3Config {
         self.http.proxy = ProxyConfig::from_environment(env);
         self.read_aws_sdk_env_variables(&variable);
 
-        // If the configuration file has its own access keys, it describes a different account than
-        // the environment, so the request and encryption variables do not apply.
+        // If the configuration file has its own access keys, it describes another AWS account than
+        // the environment does, so the environment variables for S3 requests and encryption are
+        // ignored.
         if self.account.keys.is_none() {
             self.read_s3_request_env_variables(&variable)?;
             self.read_s3_encryption_env_variables(&variable)?;

@@ -11,7 +11,7 @@ const CRC64_NVME_POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 pub(super) fn checksum_header(algorithm: ChecksumAlgorithm, body: &[u8]) -> (&'static str, String) {
     match algorithm {
         ChecksumAlgorithm::Sha256 => {
-            ("x-amz-checksum-sha256", BASE64_STANDARD.encode(http_client::auth::aws::sha256(body)))
+            ("x-amz-checksum-sha256", BASE64_STANDARD.encode(http_client::auth::aws::sha256_digest(body)))
         }
         ChecksumAlgorithm::Crc64Nvme => {
             ("x-amz-checksum-crc64nvme", BASE64_STANDARD.encode(crc64_nvme(body).to_be_bytes()))

@@ -74,7 +74,7 @@ impl S3Client {
         http.check_config().map_err(|error| error.to_string())?;
 
         let service = if config.is_directory_bucket { S3Service::Express } else { S3Service::Standard };
-        if config.is_directory_bucket && endpoint::parse_zone(&config.bucket).is_none() {
+        if config.is_directory_bucket && endpoint::parse_zone_from_s3_bucket_name(&config.bucket).is_none() {
             return Err("with AWS_S3_EXPRESS, the name of the bucket must end in --ZONE--x-s3".to_owned());
         }
 
@@ -82,7 +82,7 @@ impl S3Client {
             config: config.clone(),
             http,
             signer: S3Signer::new(config.account.clone(), service, settings.proxy, clock),
-            common_headers: headers::common_headers(config)?,
+            common_headers: headers::build_common_s3_headers(config)?,
             max_retries: config.max_retries.unwrap_or(DEFAULT_RETRIES),
             location: Mutex::default(),
         })
@@ -111,7 +111,7 @@ impl S3Client {
         let location = self.current_bucket_location().await?;
         let mut response = self.sign_and_send(request, &location).await?;
 
-        if let Some(region) = self.discover_region(&response, &location).await? {
+        if let Some(region) = self.discover_bucket_region(&response, &location).await? {
             let location = self.bucket_location_in_region(region).await?;
             *self.location.lock().await = Some(location.clone());
             response = self.sign_and_send(request, &location).await?;
@@ -172,7 +172,7 @@ impl S3Client {
             return Ok(cached.clone());
         }
 
-        let region_in_host = self.config.endpoint.as_deref().and_then(endpoint::parse_region);
+        let region_in_host = self.config.endpoint.as_deref().and_then(endpoint::parse_aws_region_from_host);
         let region = match self.config.region.as_deref().or(region_in_host) {
             Some(region) => region.to_owned(),
             None => {
@@ -186,12 +186,12 @@ impl S3Client {
         let S3Config { bucket, insecure, is_virtual_hosted, .. } = &self.config;
         let scheme = if *insecure { "http" } else { "https" };
         let server = match &self.config.endpoint {
-            Some(host) => format!("{scheme}://{}", endpoint::regional_endpoint(host, &region)),
+            Some(host) => format!("{scheme}://{}", endpoint::s3_endpoint_for_region(host, &region)),
             None => self.signer.default_endpoint(&region).await?,
         };
 
-        let zone = endpoint::parse_zone(bucket).filter(|_| self.config.is_directory_bucket);
-        let zonal_server = zone.and_then(|zone| endpoint::zonal_endpoint(&server, zone));
+        let zone = endpoint::parse_zone_from_s3_bucket_name(bucket).filter(|_| self.config.is_directory_bucket);
+        let zonal_server = zone.and_then(|zone| endpoint::s3_endpoint_for_availability_zone(&server, zone));
         // An endpoint from an environment variable may already include the bucket.
         let has_bucket = self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
 
@@ -206,7 +206,7 @@ impl S3Client {
 
     /// Returns the bucket's actual region if no region is configured and `response` rejects the
     /// assumed one.
-    async fn discover_region(
+    async fn discover_bucket_region(
         &self,
         response: &OutboundResponse,
         assumed: &BucketLocation,
@@ -235,7 +235,7 @@ impl S3Client {
 
 /// Parses the response body as XML. Returns null if it is not XML, such as a proxy's error page.
 fn parse_xml_body(response: &OutboundResponse) -> Value {
-    xml::parse(&String::from_utf8_lossy(&response.body)).unwrap_or_default()
+    xml::parse_xml_to_json(&String::from_utf8_lossy(&response.body)).unwrap_or_default()
 }
 
 fn region_from_response(response: &OutboundResponse) -> Option<String> {

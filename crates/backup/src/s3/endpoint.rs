@@ -9,7 +9,7 @@ fn strip_port(endpoint: &str) -> &str {
 }
 
 /// Extracts the region from `HOST[:PORT]`, if that is an AWS endpoint.
-pub(super) fn parse_region(endpoint: &str) -> Option<&str> {
+pub(super) fn parse_aws_region_from_host(endpoint: &str) -> Option<&str> {
     let labels = strip_port(endpoint).trim_end_matches(".cn").strip_suffix(".amazonaws.com")?;
     let label = labels.trim_end_matches(".vpce").rsplit('.').next()?;
     let region = label.trim_start_matches("s3-").trim_start_matches("fips-");
@@ -18,11 +18,11 @@ pub(super) fn parse_region(endpoint: &str) -> Option<&str> {
 
 /// Returns the endpoint for a bucket in `region`. A public AWS endpoint serves only the buckets of
 /// its own region.
-pub(super) fn regional_endpoint(endpoint: &str, region: &str) -> String {
+pub(super) fn s3_endpoint_for_region(endpoint: &str, region: &str) -> String {
     if strip_port(endpoint) == GLOBAL_HOST && region != DEFAULT_REGION {
         return format!("s3.{region}.amazonaws.com");
     }
-    match parse_region(endpoint) {
+    match parse_aws_region_from_host(endpoint) {
         Some(endpoint_region) if endpoint_region != region && endpoint.starts_with("s3") => {
             // Newer regions do not support the `s3-REGION` form of the host name.
             endpoint
@@ -34,14 +34,14 @@ pub(super) fn regional_endpoint(endpoint: &str, region: &str) -> String {
 }
 
 /// Extracts the availability zone from the name of a directory bucket or of an access point to one.
-pub(super) fn parse_zone(bucket: &str) -> Option<&str> {
+pub(super) fn parse_zone_from_s3_bucket_name(bucket: &str) -> Option<&str> {
     let base = bucket.strip_suffix("--x-s3").or_else(|| bucket.strip_suffix("--xa-s3"))?;
     base.rsplit_once("--").map(|(_, zone)| zone)
 }
 
 /// Returns the URL for directory buckets in `zone`, if `server` is the URL of a public AWS
 /// endpoint.
-pub(super) fn zonal_endpoint(server: &str, zone: &str) -> Option<String> {
+pub(super) fn s3_endpoint_for_availability_zone(server: &str, zone: &str) -> Option<String> {
     let domain = server.strip_prefix("https://s3.").filter(|domain| domain.ends_with(".amazonaws.com"))?;
     Some(format!("https://s3express-{zone}.{domain}"))
 }
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn regions_are_read_from_every_form_of_host() {
+    fn aws_region_is_parsed_from_every_form_of_s3_host_name() {
         for (endpoint, region) in [
             ("s3.eu-west-1.amazonaws.com:443", Some("eu-west-1")),
             ("s3-eu-west-1.amazonaws.com", Some("eu-west-1")),
@@ -63,28 +63,28 @@ mod tests {
             ("s3.amazonaws.com", None),
             ("minio:9000", None),
         ] {
-            assert_eq!(parse_region(endpoint), region, "{endpoint}");
+            assert_eq!(parse_aws_region_from_host(endpoint), region, "{endpoint}");
         }
     }
 
     #[test]
-    fn directory_buckets_use_zonal_endpoint() {
-        let zone = parse_zone("metrics--usw2-az1--x-s3").unwrap();
+    fn s3_directory_buckets_use_the_endpoint_of_their_availability_zone() {
+        let zone = parse_zone_from_s3_bucket_name("metrics--usw2-az1--x-s3").unwrap();
         assert_eq!(
-            zonal_endpoint("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
+            s3_endpoint_for_availability_zone("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
             Some("https://s3express-usw2-az1.us-west-2.amazonaws.com")
         );
-        assert_eq!(zonal_endpoint("https://s3.example.org", zone), None);
-        assert_eq!(parse_zone("metrics"), None);
+        assert_eq!(s3_endpoint_for_availability_zone("https://s3.example.org", zone), None);
+        assert_eq!(parse_zone_from_s3_bucket_name("metrics"), None);
     }
 
     #[test]
-    fn only_public_endpoints_are_rewritten_to_the_bucket_region() {
+    fn only_public_s3_endpoints_are_rewritten_to_the_bucket_region() {
         for endpoint in ["s3.amazonaws.com", "s3-us-west-2.amazonaws.com", "s3.us-west-2.amazonaws.com"] {
-            assert_eq!(regional_endpoint(endpoint, "eu-north-1"), "s3.eu-north-1.amazonaws.com");
+            assert_eq!(s3_endpoint_for_region(endpoint, "eu-north-1"), "s3.eu-north-1.amazonaws.com");
         }
         for endpoint in ["s3.example.org", "bucket.vpce-1.s3.us-east-2.vpce.amazonaws.com"] {
-            assert_eq!(regional_endpoint(endpoint, "eu-north-1"), endpoint);
+            assert_eq!(s3_endpoint_for_region(endpoint, "eu-north-1"), endpoint);
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn md5_base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(Md5::digest(bytes))
 }
 
-pub(super) fn common_headers(config: &S3Config) -> Result<HeaderMap, String> {
+pub(super) fn build_common_s3_headers(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
         insert_sensitive_header(&mut headers, "x-amz-security-token", token.expose())?;
@@ -65,7 +65,7 @@ fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
     Ok(Some(key))
 }
 
-pub(super) fn build_get_headers(config: &S3Config) -> Result<HeaderMap, String> {
+pub(super) fn build_s3_get_object_headers(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let Some(key) = read_customer_key(config)? {
         insert_sensitive_header(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
@@ -75,8 +75,8 @@ pub(super) fn build_get_headers(config: &S3Config) -> Result<HeaderMap, String> 
     Ok(headers)
 }
 
-pub(super) fn build_put_headers(config: &S3Config) -> Result<HeaderMap, String> {
-    let mut headers = build_get_headers(config)?;
+pub(super) fn build_s3_put_object_headers(config: &S3Config) -> Result<HeaderMap, String> {
+    let mut headers = build_s3_get_object_headers(config)?;
     if let Some(content_type) = &config.default_content_type {
         insert_sensitive_header(&mut headers, "content-type", content_type)?;
     }

@@ -4,19 +4,19 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http_client::Secret;
-use http_client::test_server::{Server, TestResponse, text_response};
+use http_client::test_server::{Server, TestResponse, prometheus_text_format_response};
 
 use super::*;
 use crate::destination::{Destination, Encryption};
 
 /// Returns a configuration with static access keys.
-fn config_with_keys() -> S3Config {
+fn s3_config_with_access_keys() -> S3Config {
     let mut config = S3Config::default();
     config.account.keys = Some((Secret::new("key"), Secret::new("secret")));
     config
 }
 
-fn open_store(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -> S3Store {
+fn open_s3_store_on_mock_server(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -> S3Store {
     let config =
         S3Config { bucket: "b".into(), endpoint: Some(server.host_and_port()), insecure: true, ..settings };
     let configured = Destination::S3(Box::new(config));
@@ -31,24 +31,24 @@ fn open_store(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -
     }
 }
 
-fn error_response(status: u16, fields: &str) -> TestResponse {
-    let mut response = text_response(format!("<Error>{fields}</Error>"));
+fn s3_error_response(status: u16, fields: &str) -> TestResponse {
+    let mut response = prometheus_text_format_response(format!("<Error>{fields}</Error>"));
     *response.status_mut() = status.try_into().unwrap();
     response
 }
 
 #[tokio::test]
-async fn uploads_have_the_configured_headers() {
-    let server = Server::start(|_| text_response("")).await;
+async fn s3_uploads_have_the_configured_headers() {
+    let server = Server::start(|_| prometheus_text_format_response("")).await;
     let settings = S3Config {
         session_token: Some(Secret::new("t")),
         put_user_metadata: [("X-Amz-Acl".into(), "private".into()), ("Team".into(), "db".into())].into(),
         encryption: Some(Encryption::Kms),
         kms_key_id: Some("k".into()),
         kms_context: [("a".into(), "b".into())].into(),
-        ..config_with_keys()
+        ..s3_config_with_access_keys()
     };
-    open_store(&server, settings, &[]).put("a b", "abc".into()).await.unwrap();
+    open_s3_store_on_mock_server(&server, settings, &[]).put("a b", "abc".into()).await.unwrap();
 
     let request = server.take_requests().remove(0);
     assert_eq!(request.uri, "/b/a%20b");
@@ -65,9 +65,9 @@ async fn uploads_have_the_configured_headers() {
 }
 
 #[tokio::test]
-async fn credentials_come_from_the_profile_and_the_endpoint_from_the_config_file() {
-    let server = Server::start(|_| text_response("")).await;
-    let other = Server::start(|_| text_response("")).await;
+async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_config_file() {
+    let server = Server::start(|_| prometheus_text_format_response("")).await;
+    let other = Server::start(|_| prometheus_text_format_response("")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "[metrics]\naws_access_key_id = PROFILE\naws_secret_access_key = x\n").unwrap();
     let variables = [
@@ -76,27 +76,27 @@ async fn credentials_come_from_the_profile_and_the_endpoint_from_the_config_file
         ("AWS_ENDPOINT_URL_S3", &other.url("")),
     ];
 
-    open_store(&server, S3Config::default(), &variables).delete("a").await.unwrap();
+    open_s3_store_on_mock_server(&server, S3Config::default(), &variables).delete("a").await.unwrap();
     assert!(server.take_requests()[0].header("authorization").contains("Credential=PROFILE/"));
 
-    let failure = open_store(&server, S3Config::default(), &variables[..1]).delete("a").await.unwrap_err();
+    let failure = open_s3_store_on_mock_server(&server, S3Config::default(), &variables[..1]).delete("a").await.unwrap_err();
     assert!(failure.contains("profile \"metrics\""), "{failure}");
     assert!(server.take_requests().is_empty() && other.take_requests().is_empty());
 }
 
 #[tokio::test]
-async fn bucket_region_is_discovered_only_once() {
+async fn s3_bucket_region_is_discovered_only_once() {
     for (hint, requests) in [("<Region>eu-west-2</Region>", 3), ("", 4)] {
         let server = Server::start(move |request| match request.header("authorization") {
             _ if request.uri.contains("?location") => {
-                text_response("<LocationConstraint>eu-west-2</LocationConstraint>")
+                prometheus_text_format_response("<LocationConstraint>eu-west-2</LocationConstraint>")
             }
-            signature if signature.contains("/eu-west-2/") => text_response(""),
-            _ => error_response(400, hint),
+            signature if signature.contains("/eu-west-2/") => prometheus_text_format_response(""),
+            _ => s3_error_response(400, hint),
         })
         .await;
 
-        let store = open_store(&server, config_with_keys(), &[]);
+        let store = open_s3_store_on_mock_server(&server, s3_config_with_access_keys(), &[]);
         store.delete("a").await.unwrap();
         store.delete("b").await.unwrap();
         assert_eq!(server.take_requests().len(), requests);
@@ -104,10 +104,10 @@ async fn bucket_region_is_discovered_only_once() {
 }
 
 #[tokio::test]
-async fn truncated_listing_is_continued_or_fails() {
+async fn truncated_s3_listing_is_continued_or_fails() {
     let server = Server::start(|request| {
         let is_last = request.uri.contains("marker=d%2F1") && request.uri.contains("prefix=d");
-        text_response(format!(
+        prometheus_text_format_response(format!(
             "<R><IsTruncated>{}</IsTruncated><Contents><Key>d/{}</Key><Size>1</Size>\
              <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents></R>",
             !is_last,
@@ -117,8 +117,8 @@ async fn truncated_listing_is_continued_or_fails() {
     .await;
 
     for version in ["v1", "v2"] {
-        let settings = S3Config { list_objects_v1: version == "v1", ..config_with_keys() };
-        let store = open_store(&server, settings, &[]);
+        let settings = S3Config { list_objects_v1: version == "v1", ..s3_config_with_access_keys() };
+        let store = open_s3_store_on_mock_server(&server, settings, &[]);
         assert_eq!(store.list("d").await.unwrap().into_keys().collect::<Vec<_>>(), ["d/1", "d/2"]);
         assert!(store.list("endless").await.unwrap_err().contains("truncated"));
         assert_eq!(server.take_requests()[0].uri.contains("list-type=2"), version == "v2");
@@ -126,23 +126,23 @@ async fn truncated_listing_is_continued_or_fails() {
 }
 
 #[tokio::test]
-async fn retries_are_limited_by_max_retries() {
+async fn s3_request_retries_are_limited_by_max_retries() {
     for (max_retries, succeeds) in [(1, false), (2, true)] {
         let requests = AtomicUsize::new(0);
         let server = Server::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
-            0 | 1 => error_response(503, "<Code>SlowDown</Code>"),
-            _ => error_response(404, "<Code>NoSuchKey</Code>"),
+            0 | 1 => s3_error_response(503, "<Code>SlowDown</Code>"),
+            _ => s3_error_response(404, "<Code>NoSuchKey</Code>"),
         })
         .await;
 
-        let settings = S3Config { max_retries: Some(max_retries), ..config_with_keys() };
-        let result = open_store(&server, settings, &[]).get("a").await;
+        let settings = S3Config { max_retries: Some(max_retries), ..s3_config_with_access_keys() };
+        let result = open_s3_store_on_mock_server(&server, settings, &[]).get("a").await;
         assert_eq!(result == Ok(None), succeeds, "{result:?}");
     }
 }
 
 #[tokio::test]
-async fn legacy_environment_variables_are_honored() {
+async fn legacy_s3_encryption_environment_variables_are_honored() {
     const SSE: &str = "x-amz-server-side-encryption";
     const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
     const CUSTOMER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
@@ -163,7 +163,7 @@ async fn legacy_environment_variables_are_honored() {
             &[(SSE, "aws:kms"), (KMS_KEY, "file")],
         ),
         (S3Config { encryption: Some(Encryption::S3), ..unset() }, &KMS, &[(SSE, "AES256"), (KMS_KEY, "")]),
-        (config_with_keys(), &KMS, &[(SSE, "")]),
+        (s3_config_with_access_keys(), &KMS, &[(SSE, "")]),
         (unset(), &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], &[(SSE, "AES256")]),
         (
             unset(),
@@ -197,10 +197,10 @@ async fn legacy_environment_variables_are_honored() {
         ),
     ];
 
-    let server = Server::start(|_| text_response("")).await;
+    let server = Server::start(|_| prometheus_text_format_response("")).await;
     for (settings, variables, expected) in cases {
         let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-        let store = open_store(&server, settings.clone(), &[&keys[..], variables].concat());
+        let store = open_s3_store_on_mock_server(&server, settings.clone(), &[&keys[..], variables].concat());
         store.put("a", "123456789".into()).await.unwrap();
 
         let request = server.take_requests().remove(0);
@@ -211,7 +211,7 @@ async fn legacy_environment_variables_are_honored() {
 }
 
 #[test]
-fn unknown_encryption_type_is_rejected() {
+fn unknown_s3_encryption_type_is_rejected() {
     let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
     let error = Destination::from_url_config_and_env(Some("s3://b"), None, &environment).unwrap_err();
     assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");

@@ -108,8 +108,8 @@ impl ShardCardinality {
         })
     }
 
-    /// Adds the series counts per label name and value. The same label value may be added more than
-    /// once; [`CardinalitySum`] merges the duplicates.
+    /// Adds this shard's series counts per label name and value. The same label value may be added
+    /// more than once; [`CardinalitySum`] merges the duplicates.
     fn add_series_counts_per_label(
         &mut self,
         table: &LabelTable,

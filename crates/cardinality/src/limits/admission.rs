@@ -75,7 +75,7 @@ impl Limiter {
         }
         let lone_markers = marker_only_series.iter().map(|series| series.position).collect();
         Ok(Exclusions {
-            rejected: self.add_cardinality_cause_to_rejections(tenant, &new_series, rejections),
+            rejected: self.track_new_series_and_explain_rejections(tenant, &new_series, rejections),
             stale_marker_only_series: lone_markers,
             metadata,
         })
@@ -90,7 +90,7 @@ impl Limiter {
         let Some(reason) = pressure else { return Ok(Rejections::default()) };
         let mut allowance = self.pressure_allowance.lock();
         let mut is_allowed = |series: &Candidate| {
-            series.reserved_capacity_class().is_some_and(|reserve| {
+            series.reserved_series_quota_category().is_some_and(|reserve| {
                 allowance.try_admit_reserved_series(self.memory_limit, tenant, reserve, &series.labels)
             })
         };
@@ -128,7 +128,7 @@ impl Limiter {
 
     /// Records the tenant's new series in its [`GrowthSketch`]. If series were rejected, returns
     /// them with a reason that names the label causing the growth in cardinality.
-    fn add_cardinality_cause_to_rejections(
+    fn track_new_series_and_explain_rejections(
         &self,
         tenant: &TenantId,
         new_series: &[Candidate],
@@ -154,9 +154,9 @@ impl Limiter {
         Some(RejectedSeries { positions, reason: reason + &cause.unwrap_or_default() })
     }
 
-    /// Returns the positions in the batch of the metadata entries that exceed a limit. Metric
-    /// families are distributed over the shards by hash, so each shard enforces an equal share of
-    /// the limit without consulting the usage ledger.
+    /// Returns the positions in the batch of the metric metadata entries that exceed a limit.
+    /// Metric families are distributed over the shards by hash, so each shard enforces an equal
+    /// share of the limit without querying the tenant's cluster-wide usage.
     fn find_metadata_over_limits(
         &self,
         shard: &Shard,
@@ -167,7 +167,7 @@ impl Limiter {
         if batch.metadata.is_empty() {
             return Ok(Vec::new());
         }
-        let mut excess = shard.find_unstored_metadata(tenant, &batch.metadata);
+        let mut excess = shard.find_metric_metadata_not_yet_stored(tenant, &batch.metadata);
         if excess.is_empty() {
             return Ok(excess);
         }

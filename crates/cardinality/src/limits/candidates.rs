@@ -37,7 +37,7 @@ pub(super) struct ReactivatedSeries {
 }
 
 impl Candidate {
-    pub(super) fn reserved_capacity_class(&self) -> Option<Reserve> {
+    pub(super) fn reserved_series_quota_category(&self) -> Option<Reserve> {
         Reserve::category_for_series(self.origin, self.labels.metric_name())
     }
 }
@@ -55,8 +55,8 @@ pub(super) struct KnownSeries {
     /// The timestamps of recent scrapes that sent this shard no more than the report series (`up`,
     /// `scrape_*`), as failed scrapes do.
     pub(super) empty_scrapes: BTreeSet<i64>,
-    /// The tenants whose rules have used up the capacity reserved for rule output. Existing series
-    /// that those rules write to keep counting against the tenant's limits.
+    /// The tenants that have used up the series quota reserved for the output of rules. Existing
+    /// series that their rules write to keep counting against the tenant's regular limits.
     pub(super) full_reserves: HashSet<TenantId>,
 }
 
@@ -83,8 +83,8 @@ impl<'a> ResolvedBatch<'a> {
     }
 
     /// Returns the write origin of the series at `position` in the batch. The scraper appends its
-    /// report series last, so an `up` series earlier in the batch was exposed by the target and
-    /// counts as external.
+    /// own series (`up`, `scrape_*`) last, so an `up` series earlier in the batch was exposed by
+    /// the target and counts as external.
     fn series_write_origin_at(&self, position: usize) -> WriteOrigin {
         match self.batch.origin {
             WriteOrigin::Scrape if position + SCRAPE_REPORT_NAMES.len() < self.refs.len() => {
@@ -138,7 +138,8 @@ impl<'a> ResolvedBatch<'a> {
             };
 
             let origin = self.series_write_origin_at(position);
-            // Imports are verified sample by sample, so their staleness markers must be stored.
+            // Store the staleness markers of an import even for new series without other samples,
+            // because the import is later verified sample by sample.
             let is_lone_marker = only_markers && origin != WriteOrigin::Import;
             let list = if is_lone_marker { &mut with_markers } else { &mut with_samples };
             list.push(Candidate { position, labels: labels.clone(), key: *key, origin, reactivated: None });
@@ -186,7 +187,7 @@ impl<'a> ResolvedBatch<'a> {
                 .unzip()
         };
 
-        let inactive = self.shard.inactive_series(self.tenant, &refs, since);
+        let inactive = self.shard.labels_and_last_timestamp_of_inactive_series(self.tenant, &refs, since);
         let to_candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
             let (labels, last_ms) = series?;
             let (next_ms, _) = self
@@ -196,7 +197,7 @@ impl<'a> ResolvedBatch<'a> {
             // Delayed samples (from an outage or a lagging sender) that continue the series without
             // a gap show that it was never inactive.
             let has_ended =
-                || self.shard.inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
+                || self.shard.labels_and_last_timestamp_of_inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
             if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
                 return None;
             }

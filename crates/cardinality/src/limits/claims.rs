@@ -7,7 +7,7 @@ use model::{Labels, TenantLimits};
 use serde::{Deserialize, Serialize};
 
 use super::candidates::Candidate;
-use super::reserves::{Reserve, ReserveScope, per_metric_cap_key};
+use super::reserves::{Reserve, ReserveScope, metric_or_alert_name_for_series_limit};
 
 /// The subset of a tenant's series or metadata that one limit counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -70,9 +70,9 @@ impl Scope {
     }
 }
 
-/// The wire form of [`Scope`], restricted to the variants that nodes of older versions support.
-/// Their usage ledger sums the counts of any label set, so newer scopes are encoded as label sets.
-/// A real label set is recognizable by its opening brace.
+/// The wire form of a limit's [`Scope`] (the series that it counts), restricted to the variants
+/// that older nodes support. Those nodes sum the counts of any label set, so newer scopes are sent
+/// as pseudo label sets. Only a real label set starts with an opening brace.
 #[derive(Serialize, Deserialize)]
 enum WireScope {
     All,
@@ -127,7 +127,7 @@ pub(super) fn limit_scopes_for_series(
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes = ReserveScope::limit_scopes_for_metric(reserve, &per_metric_cap_key(labels))
+        let scopes = ReserveScope::limit_scopes_for_metric(reserve, &metric_or_alert_name_for_series_limit(labels))
             .map(|scope| (scope.series_limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
@@ -154,11 +154,12 @@ pub(super) fn limit_scopes_for_series(
 /// The capacity that the new and reactivated series of a batch request under each limit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Claims {
-    /// The scope and value of each limit under which capacity is requested.
+    /// Each limit that the new series count against, as the subset of series that it covers and its
+    /// maximum.
     pub(super) scopes: Vec<(Scope, u64)>,
-    /// One entry per admission unit: a set of series, such as those of a classic histogram, that is
-    /// admitted or rejected together. Each entry lists an index into `scopes` for every scope of
-    /// every series in the unit.
+    /// One entry per set of series that is admitted or rejected together, such as those of a
+    /// classic histogram. For each series in the set, the entry lists the index in `scopes` of
+    /// every limit that the series counts against.
     pub(super) units: Vec<Vec<usize>>,
 }
 
@@ -184,7 +185,7 @@ impl Claims {
                 });
 
                 let mut series_scopes =
-                    limit_scopes_for_series(limits, labels, candidate.reserved_capacity_class());
+                    limit_scopes_for_series(limits, labels, candidate.reserved_series_quota_category());
                 series_scopes.retain(|(scope, _)| returning.is_none() || !scope.is_daily_series_limit());
                 for (scope, limit) in series_scopes {
                     claims.units[unit].push(*scopes.entry(scope).or_insert_with_key(|scope| {
@@ -198,10 +199,10 @@ impl Claims {
         (claims, units)
     }
 
-    /// Admits each unit of series, in order, if it fits within `headroom`, the remaining capacity
-    /// of each limit. The usage ledger and the shard's leader both run this computation, so only
-    /// the headroom is sent between them.
-    pub(super) fn admit_series_within_headroom(&self, headroom: &[u64]) -> AdmissionDecision {
+    /// Admits each set of new series that belong together, in order, if it fits within `headroom`,
+    /// the remaining capacity of each limit. The node that tracks the cluster's usage and the
+    /// shard's leader both run this computation, so only `headroom` is sent between them.
+    pub(super) fn admit_series_within_remaining_capacity(&self, headroom: &[u64]) -> AdmissionDecision {
         let mut granted = vec![0; self.scopes.len()];
         let try_admit = |unit: &Vec<usize>| {
             unit.iter().for_each(|scope| granted[*scope] += 1);
@@ -213,10 +214,10 @@ impl Claims {
     }
 }
 
-/// The admission decision for a set of [`Claims`].
+/// Which of the new series in [`Claims`] the tenant's limits admit.
 pub(super) struct AdmissionDecision {
-    /// For each unit of series that are admitted together, the index of a limit scope that it would
-    /// exceed, or `None` if it is admitted.
+    /// For each set of series that is admitted or rejected together, the index of a limit that it
+    /// would exceed, or `None` if it is admitted.
     pub(super) exceeded_scopes: Vec<Option<usize>>,
     /// The number of admitted series under each limit, in the order of [`Claims::scopes`].
     pub(super) granted: Vec<u64>,
@@ -229,28 +230,28 @@ mod tests {
     use super::*;
     use crate::limits::candidates::ReactivatedSeries;
 
-    fn new_candidate_series(&(name, le, key): &(&str, &str, u64)) -> Candidate {
+    fn build_series_awaiting_admission(&(name, le, key): &(&str, &str, u64)) -> Candidate {
         let labels = Labels::empty().with_label("__name__", name).with_label("le", le);
         Candidate { position: 0, labels, key, origin: WriteOrigin::External, reactivated: None }
     }
 
     /// For each series, returns the key of the limit that rejects it in an empty cluster, or an
     /// empty string.
-    fn exceeded_limit_keys(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
+    fn exceeded_limit_name_per_series(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
         let (claims, units) = Claims::from_candidate_series(limits, &Vec::from_iter(series));
         let full = claims
-            .admit_series_within_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
+            .admit_series_within_remaining_capacity(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
             .exceeded_scopes;
         units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.config_key())).collect()
     }
 
-    /// Builds new external series from (metric name, `le`, placement key) triples, and returns for
-    /// each the key of the limit that rejects it, or an empty string.
-    fn exceeded_limit_keys_for_new_series(
+    /// Builds new series from (metric name, `le`, placement key) triples. Returns for each the
+    /// configuration key of the limit that rejects it, or an empty string.
+    fn exceeded_limit_name_per_new_series(
         limits: &TenantLimits,
         series: &[(&str, &str, u64)],
     ) -> Vec<&'static str> {
-        exceeded_limit_keys(limits, &series.iter().map(new_candidate_series).collect::<Vec<_>>())
+        exceeded_limit_name_per_series(limits, &series.iter().map(build_series_awaiting_admission).collect::<Vec<_>>())
     }
 
     #[test]
@@ -265,18 +266,18 @@ mod tests {
         };
 
         let rule_candidate =
-            |series| Candidate { origin: WriteOrigin::Rule, ..new_candidate_series(&series) };
+            |series| Candidate { origin: WriteOrigin::Rule, ..build_series_awaiting_admission(&series) };
         let rules =
             [("r", "1", 1), ("r", "2", 2), ("r", "3", 3), ("s", "1", 4), ("t", "1", 5), ("u", "1", 6)];
         let mut series = Vec::from(rules.map(rule_candidate));
         series.extend([
             rule_candidate(("ALERTS", "", 7)),
-            new_candidate_series(&("up", "", 8)),
-            new_candidate_series(&("m", "", 9)),
+            build_series_awaiting_admission(&("up", "", 8)),
+            build_series_awaiting_admission(&("m", "", 9)),
         ]);
 
         assert_eq!(
-            exceeded_limit_keys(&limits, &series),
+            exceeded_limit_name_per_series(&limits, &series),
             ["", "", "reserved_series", "", "", "reserved_series", "", "", ""]
         );
     }
@@ -285,7 +286,7 @@ mod tests {
     fn runaway_alerting_rule_leaves_headroom_for_other_alerts() {
         let limits = TenantLimits { max_series: 1, reserved_series: 4, ..TenantLimits::default() };
         let state = |(key, (name, alert)): (u64, (&str, &str))| {
-            let series = new_candidate_series(&(name, &key.to_string(), key));
+            let series = build_series_awaiting_admission(&(name, &key.to_string(), key));
             Candidate {
                 origin: WriteOrigin::Rule,
                 labels: series.labels.with_label("alertname", alert),
@@ -296,18 +297,18 @@ mod tests {
         let series =
             Vec::from_iter((0..).zip([pair("Noisy"), pair("Noisy"), pair("Down")].concat()).map(state));
         assert_eq!(
-            exceeded_limit_keys(&limits, &series),
+            exceeded_limit_name_per_series(&limits, &series),
             ["", "", "reserved_series", "reserved_series", "", ""]
         );
     }
 
     #[test]
-    fn reactivated_series_counts_as_active_but_not_as_new() {
+    fn reactivated_series_counts_against_the_active_series_limit_but_not_the_daily_one() {
         let limits = TenantLimits { max_series: 2, max_new_series_per_day: 1, ..TenantLimits::default() };
         let returning = Some(ReactivatedSeries { series_ref: 1, last_ms: 0 });
         let series = [("a", "", 1), ("b", "", 2), ("c", "", 3)]
-            .map(|series| Candidate { reactivated: returning, ..new_candidate_series(&series) });
-        assert_eq!(exceeded_limit_keys(&limits, &series), ["", "", "max_series"]);
+            .map(|series| Candidate { reactivated: returning, ..build_series_awaiting_admission(&series) });
+        assert_eq!(exceeded_limit_name_per_series(&limits, &series), ["", "", "max_series"]);
     }
 
     #[test]
@@ -334,7 +335,7 @@ mod tests {
             ("c", "", 1),
         ];
         assert_eq!(
-            exceeded_limit_keys_for_new_series(&limits, &series),
+            exceeded_limit_name_per_new_series(&limits, &series),
             ["", "", "max_series", "", "max_series", "max_series", ""]
         );
     }
@@ -345,18 +346,18 @@ mod tests {
             TenantLimits { max_series_per_metric: 1, max_new_series_per_day: 2, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("a", "2", 2), ("b", "", 3), ("c", "", 4)];
         assert_eq!(
-            exceeded_limit_keys_for_new_series(&limits, &series),
+            exceeded_limit_name_per_new_series(&limits, &series),
             ["", "max_series_per_metric", "", "max_new_series_per_day"]
         );
     }
 
     #[test]
-    fn empty_label_set_counts_only_series_that_match_no_other_set() {
+    fn series_limit_for_the_empty_label_set_counts_only_series_that_match_no_other_set() {
         let limits_per_label_set = vec![(Labels::empty(), 1), (Labels::empty().with_label("le", "1"), 0)];
         let limits = TenantLimits { limits_per_label_set, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("b", "1", 2), ("c", "2", 3), ("d", "", 4)];
         assert_eq!(
-            exceeded_limit_keys_for_new_series(&limits, &series),
+            exceeded_limit_name_per_new_series(&limits, &series),
             ["", "", "", "limits_per_label_set"]
         );
     }

@@ -56,8 +56,9 @@ impl GrowthSketch {
 
         let metric = self.metrics.entry_ref(name).or_default();
         if is_rejected && !metric.is_rejected && metric.max_distinct_values >= MAX_VALUES {
-            // Restart counting at the first rejection: the label values counted so far may have
-            // been legitimate, such as the pods of a rollout.
+            // Restart counting the metric's distinct label values when a limit first rejects one of
+            // its series: the values counted so far may have been legitimate, such as the pods of a
+            // rollout.
             *metric = MetricGrowth::default();
         }
         metric.is_rejected |= is_rejected;
@@ -102,7 +103,7 @@ impl GrowthSketch {
 mod tests {
     use super::*;
 
-    fn series_labels(name: &str, pod: usize, id: usize) -> Labels {
+    fn labels_with_name_pod_and_id(name: &str, pod: usize, id: usize) -> Labels {
         Labels::empty()
             .with_label("__name__", name)
             .with_label("pod", &pod.to_string())
@@ -112,10 +113,10 @@ mod tests {
     #[test]
     fn high_cardinality_label_is_identified_despite_rollout_and_other_metrics() {
         let mut sketch = GrowthSketch::default();
-        (0..100_000).for_each(|i| sketch.add_series(&series_labels(&format!("m{}", i / 2000), i, 0), false));
+        (0..100_000).for_each(|i| sketch.add_series(&labels_with_name_pod_and_id(&format!("m{}", i / 2000), i, 0), false));
         for i in 0..5000 {
-            sketch.add_series(&series_labels(&format!("other{}", i % 200), 0, 0), true);
-            sketch.add_series(&series_labels("m49", i / 2, i), true);
+            sketch.add_series(&labels_with_name_pod_and_id(&format!("other{}", i % 200), 0, 0), true);
+            sketch.add_series(&labels_with_name_pod_and_id("m49", i / 2, i), true);
         }
         let text = sketch.describe_highest_cardinality_label(None).unwrap();
         assert!(text.starts_with(r#"label "id" of metric "m49" has at least 1000 values"#), "{text}");
@@ -125,9 +126,9 @@ mod tests {
     #[test]
     fn exploding_metric_name_is_reported() {
         let mut sketch = GrowthSketch::default();
-        sketch.add_series(&series_labels("a", 0, 0), true);
+        sketch.add_series(&labels_with_name_pod_and_id("a", 0, 0), true);
         assert_eq!(sketch.describe_highest_cardinality_label(None), None);
-        (0..500).for_each(|i| sketch.add_series(&series_labels(&format!("request_{i}"), 0, 0), true));
+        (0..500).for_each(|i| sketch.add_series(&labels_with_name_pod_and_id(&format!("request_{i}"), 0, 0), true));
         assert!(
             sketch
                 .describe_highest_cardinality_label(None)

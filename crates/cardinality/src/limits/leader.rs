@@ -19,7 +19,7 @@ use super::origins::SeriesOrigins;
 use super::reserves::{Reserve, ReserveScope};
 use super::usage::{AdmittedSeries, FAILOVER_PERIOD, Recount, TenantUsage};
 use super::{Limiter, REQUEST_TIMEOUT, Request};
-use crate::{RETRY_AFTER, run_blocking, upgrade_weak_ref_if_running};
+use crate::{RETRY_AFTER, run_on_blocking_thread, upgrade_weak_ref_unless_node_is_stopping};
 
 /// The minimum interval between saves of the record of which series in a shard are written by rules
 /// or by the scraper.
@@ -28,7 +28,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// bounds, the interval is chosen so that recounts use 1 % of a core.
 const RECOUNT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
-/// The limiter's state for a shard that this node leads.
+/// The state of series limit accounting for a shard that this node leads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LedShard {
     pub(super) account: Arc<tokio::sync::Mutex<ShardAccount>>,
@@ -75,8 +75,8 @@ impl ShardAccount {
         }
         tenants.retain(|tenant, _| limits.for_tenant(tenant.as_str()).has_series_limits());
 
-        // Read `next_ref` before recording the origins (rule or scraper) of the series that the
-        // limiter has admitted, so that the origin of every series with a lower ref is known.
+        // Read the shard's next series ref before recording who writes each admitted series (a rule
+        // or the scraper), so that the writer of every series with a lower ref is known.
         let next_ref = shard.next_series_ref();
         tenants
             .iter()
@@ -136,7 +136,7 @@ impl Limiter {
         let known = Arc::clone(known);
         let clock = Arc::clone(&self.clock);
         let led_shard_count = self.led_shards.lock().len() as u32;
-        run_blocking(move || {
+        run_on_blocking_thread(move || {
             (account.limits, account.reported_to) = (limits, None);
             account.recount_series_per_tenant(&shard, &known, clock.now_ms(), now);
             let elapsed = clock.monotonic_time().saturating_sub(now);
@@ -149,7 +149,7 @@ impl Limiter {
     }
 
     fn load_series_origins(&self, shard: ShardId) -> SeriesOrigins {
-        let record = upgrade_weak_ref_if_running(&self.replication)
+        let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication)
             .and_then(|node| node.coordinator().get(&SeriesOrigins::coordination_store_key(shard)));
         let origins = record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
         let log_failure = |error: &Failure| {
@@ -160,7 +160,7 @@ impl Limiter {
 
     /// Saves the record of which series in a shard are written by rules or by the scraper, if it
     /// has changed and the save interval has elapsed.
-    pub(super) async fn save_series_origins(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
+    pub(super) async fn save_which_series_rules_or_scrapes_write(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
         let origins = {
             let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
             let known = led.known.lock();
@@ -173,7 +173,7 @@ impl Limiter {
         };
 
         let write = (SeriesOrigins::coordination_store_key(shard), Some(origins.clone().encode()?));
-        let store = upgrade_weak_ref_if_running(&self.replication)?.coordinator();
+        let store = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.coordinator();
         let timed_out = |_| Failure::unavailable("the coordination store does not respond", RETRY_AFTER);
         tokio::time::timeout(REQUEST_TIMEOUT, store.compare_and_set(Vec::new(), vec![write]))
             .await
@@ -192,7 +192,7 @@ impl Limiter {
         term: u64,
     ) -> Result<(), Failure> {
         let mut account = self.recount_series_if_due(account, known, shard, term).await?;
-        let ledger = upgrade_weak_ref_if_running(&self.replication)?.meta_leader();
+        let ledger = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.meta_leader();
         if ledger.is_some() && account.reported_to == ledger && account.outage.is_none() {
             return Ok(());
         }
@@ -211,8 +211,8 @@ impl Limiter {
         Ok(())
     }
 
-    /// Reserves capacity for `series`. Returns the position of each rejected series, with the
-    /// exceeded scope and its limit.
+    /// Reserves capacity for the new `series` under the series limits of `tenant`. Returns the
+    /// position of each rejected series, with the scope whose limit it exceeds and that limit.
     pub(super) async fn reserve_series_capacity(
         &self,
         led: &LedShard,
@@ -264,7 +264,7 @@ impl Limiter {
             );
         }
 
-        let decision = claims.admit_series_within_headroom(&headroom);
+        let decision = claims.admit_series_within_remaining_capacity(&headroom);
         if let Some((since, error)) = outage
             && now.saturating_sub(*since) < FAILOVER_PERIOD
             && decision.exceeded_scopes.iter().any(Option::is_some)

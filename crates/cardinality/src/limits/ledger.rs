@@ -31,7 +31,8 @@ pub(super) struct Reservation {
     pub(super) from: ShardTerm,
     pub(super) tenant: String,
     pub(super) claims: Claims,
-    /// The shard's current number of series under each limit in `claims`.
+    /// The shard's current number of series that count against each of the series limits in
+    /// `claims`.
     pub(super) counts: Vec<u64>,
 }
 
@@ -116,7 +117,7 @@ impl Ledger {
         let headroom: Vec<u64> = claims.scopes.iter().zip(counts).map(scope_headroom).collect();
 
         for (((scope, _), count), granted) in
-            claims.scopes.iter().zip(counts).zip(claims.admit_series_within_headroom(&headroom).granted)
+            claims.scopes.iter().zip(counts).zip(claims.admit_series_within_remaining_capacity(&headroom).granted)
         {
             if *scope == Scope::CreatedToday {
                 account.created.series += granted;
@@ -189,10 +190,10 @@ impl TenantAccount {
 mod tests {
     use super::*;
 
-    /// Reserves `wanted` series for a shard that already has `count` series, in a cluster with two
-    /// shards and a limit of 100. Returns the remaining capacity before the reservation, or `None`
-    /// if the request fails.
-    fn reserve_series(
+    /// Reserves capacity for `wanted` new series for a shard that already has `count` series, in a
+    /// cluster with two shards and a series limit of 100. Returns the remaining capacity before the
+    /// reservation, or `None` if the request fails.
+    fn reserve_series_against_test_limit(
         ledger: &mut Ledger,
         from: ShardTerm,
         count: u64,
@@ -209,26 +210,26 @@ mod tests {
     }
 
     #[test]
-    fn one_shard_may_use_all_headroom_and_a_new_leader_releases_unused_reservations() {
+    fn one_shard_may_reserve_the_whole_series_limit_and_a_new_leader_releases_unused_reservations() {
         let mut ledger = Ledger::default();
         let now = Duration::ZERO;
         ledger.replace_shard_series_counts((1, 1), Vec::new()).unwrap();
         ledger.replace_shard_series_counts((2, 1), build_shard_series_counts(10)).unwrap();
 
-        assert_eq!(reserve_series(&mut ledger, (1, 1), 0, 500, now), Some(90));
-        assert_eq!(reserve_series(&mut ledger, (2, 1), 10, 1, now), Some(0));
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 500, now), Some(90));
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now), Some(0));
 
         ledger.replace_shard_series_counts((1, 2), build_shard_series_counts(60)).unwrap();
         assert!(ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(0)).is_err());
-        assert_eq!(reserve_series(&mut ledger, (1, 1), 0, 1, now), None);
-        assert_eq!(reserve_series(&mut ledger, (2, 1), 10, 1, now), Some(30));
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 1, now), None);
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now), Some(30));
     }
 
     #[test]
-    fn new_ledger_waits_for_all_shards_until_timeout() {
+    fn new_series_limit_ledger_waits_for_all_shard_counts_until_timeout() {
         let mut ledger = Ledger::default();
         ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(5)).unwrap();
-        assert_eq!(reserve_series(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2), None);
-        assert_eq!(reserve_series(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT), Some(95));
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2), None);
+        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT), Some(95));
     }
 }

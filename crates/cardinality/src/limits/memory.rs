@@ -11,7 +11,7 @@ use model::{Failure, NodeId, ShardId, size};
 use replication::Replication;
 
 use super::{Limiter, Request, TOPIC};
-use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_if_running};
+use crate::{RETRY_AFTER, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
 /// A memory pressure notification expires after this long unless it is repeated.
 const PRESSURE_TTL: Duration = Duration::from_secs(3);
@@ -55,7 +55,7 @@ impl Limiter {
         let node =
             replication.node_name_if_clustered().map_or("the node".to_owned(), |name| format!("node {name}"));
         let used = used.div_ceil(1 << 20);
-        let limit = size::format(self.memory_limit);
+        let limit = size::format_byte_size(self.memory_limit);
         let description = format!(
             "{node} uses {used}MiB of memory without queries, above its --ingest.memory-limit of {limit}"
         );
@@ -95,7 +95,7 @@ impl Limiter {
             return None;
         }
 
-        let nodes = upgrade_weak_ref_if_running(&self.replication).ok()?.replica_nodes(shard);
+        let nodes = upgrade_weak_ref_unless_node_is_stopping(&self.replication).ok()?.replica_nodes(shard);
         let MemoryPressure { since, renewed_at, description } =
             nodes.iter().filter_map(|node| by_node.get(node)).min_by_key(|pressure| pressure.since)?;
         Some(if renewed_at.saturating_sub(*since) < GRACE_PERIOD {

@@ -1,5 +1,5 @@
-//! Exports tenant limits and their usage as metrics, on the meta group's leader, which keeps the
-//! usage ledger.
+//! Exports tenant limits and their usage as metrics. Only the meta group's leader exports them,
+//! because it tracks each tenant's cluster-wide usage.
 
 use std::sync::Weak;
 

@@ -9,7 +9,7 @@ use model::seam::{BoxFuture, SampleSink, WriteBatch, WriteReport};
 use serde::{Deserialize, Serialize};
 
 use super::{Limiter, Request};
-use crate::upgrade_weak_ref_if_running;
+use crate::upgrade_weak_ref_unless_node_is_stopping;
 
 /// The default burst size, as the number of seconds' worth of samples at the rate limit.
 const BURST_SECONDS: u64 = 10;
@@ -80,7 +80,7 @@ impl Limiter {
             Err(error) => {
                 self.record_fallback_to_local_limits(&error);
                 let nodes =
-                    upgrade_weak_ref_if_running(&self.replication)?.member_names().len().max(1) as f64;
+                    upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.member_names().len().max(1) as f64;
                 let share = SampleClaim { samples: claim.samples * nodes, ..claim };
                 self.local_buckets
                     .lock()
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_above_the_burst_is_eventually_accepted_and_delays_later_ones() {
+    fn write_above_the_rate_limit_burst_is_eventually_accepted_and_delays_later_writes() {
         let mut bucket = TokenBucket::default();
         let mut take = |samples, second| {
             bucket.take_tokens(

@@ -8,8 +8,8 @@ use model::limits::{ALERT_STATE_NAMES, is_scrape_report_or_alert_state_name};
 use model::seam::WriteOrigin;
 use model::{Labels, SCRAPE_REPORT_NAMES, TenantId, TenantLimits};
 
-/// The interval at which the counts of a [`PressureAllowance`] are reset, since alerts and targets
-/// keep changing under memory pressure.
+/// The interval at which the quota for new alerting-related series under memory pressure
+/// ([`PressureAllowance`]) is renewed, because new alerts and targets keep appearing.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Under memory pressure, each category of reserved series may add one series per this many bytes
 /// of the memory limit (see [`PressureAllowance`]), which costs less than 1 % of the limit.
@@ -23,7 +23,7 @@ pub(super) const ALERT_NAME: &str = "alertname";
 
 /// Returns the key by which the per-metric cap on reserved series groups a series: its metric name,
 /// or `ALERTS/` and the alert name for an alert state series.
-pub(super) fn per_metric_cap_key(labels: &Labels) -> String {
+pub(super) fn metric_or_alert_name_for_series_limit(labels: &Labels) -> String {
     match labels.get(ALERT_NAME).filter(|_| ALERT_STATE_NAMES.contains(&labels.metric_name())) {
         Some(alert) => format!("ALERTS/{alert}"),
         None => labels.metric_name().to_owned(),
@@ -70,21 +70,24 @@ impl Reserve {
     }
 }
 
-/// The series that one limit on reserved capacity counts: those of one category (such as rule
-/// output), either of one metric or of all, and either active or created today.
+/// The scope of a limit on the series that have reserved capacity outside a tenant's normal limits:
+/// their category (such as rule output), one metric or all, and whether it counts active series or
+/// those created today.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReserveScope {
     pub(super) reserve: Reserve,
-    /// The metric that the limit applies to, as returned by [`per_metric_cap_key`], or empty for
-    /// the whole category of reserved series.
+    /// The metric that the limit applies to, as returned by
+    /// [`metric_or_alert_name_for_series_limit`], or empty if it applies to a whole category of
+    /// series with reserved capacity, such as all rule output.
     pub(super) metric: String,
     /// Whether the limit counts the series created today instead of the active series.
     pub(super) is_daily: bool,
 }
 
 impl ReserveScope {
-    /// Returns the four limit scopes that a series of `metric` in `reserve` counts against: per
-    /// metric and in total, each for active series and for series created today.
+    /// Returns the four limits that apply to a series of `metric` in the reserved-capacity category
+    /// `reserve`: per metric and for the whole category, each for active series and for series
+    /// created today.
     pub(super) fn limit_scopes_for_metric(reserve: Reserve, metric: &str) -> [Self; 4] {
         [(metric, false), ("", false), (metric, true), ("", true)].map(|(metric, is_daily)| Self {
             reserve,
@@ -124,9 +127,9 @@ impl PressureAllowance {
         }
     }
 
-    /// Admits a series with reserved capacity under memory pressure, unless the quota for such
-    /// series is used up, and returns whether it did. One tenant gets half of the quota of each
-    /// [`Reserve`], and one of its metrics a quarter.
+    /// Admits a new series that alerting depends on, such as rule output, despite memory pressure.
+    /// Returns false if the quota for its category ([`Reserve`]) is used up. One tenant gets half
+    /// of that quota, and one of its metrics a quarter.
     pub(super) fn try_admit_reserved_series(
         &mut self,
         memory_limit: u64,
@@ -143,7 +146,7 @@ impl PressureAllowance {
         let bounds = [
             ((reserve, None, None), size),
             ((reserve, Some(tenant.clone()), None), size / 2),
-            ((reserve, Some(tenant.clone()), Some(per_metric_cap_key(labels))), size / 4),
+            ((reserve, Some(tenant.clone()), Some(metric_or_alert_name_for_series_limit(labels))), size / 4),
         ];
         if bounds.iter().any(|(key, limit)| self.counts.get(key).is_some_and(|count| count >= limit)) {
             return false;

@@ -8,7 +8,7 @@ use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
 use super::{Limiter, REQUEST_TIMEOUT};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
@@ -23,7 +23,7 @@ impl Limiter {
 
     /// Requests the cluster-wide limit usage of `tenant` from the meta group's leader.
     pub async fn fetch_tenant_usage(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
-        let replication = upgrade_weak_ref_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
             .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
@@ -49,7 +49,7 @@ impl Responder for UsageResponder {
         Box::pin(async move {
             let tenant: String = decode_json_message(&request)?;
             let usage =
-                upgrade_weak_ref_if_running(&self.0)?.collect_tenant_limit_usage(Some(&tenant))?.into_iter();
+                upgrade_weak_ref_unless_node_is_stopping(&self.0)?.collect_tenant_limit_usage(Some(&tenant))?.into_iter();
             let usage: Vec<WireUsage> =
                 usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
             encode_json_message(&usage)

@@ -49,20 +49,20 @@ pub(super) struct Recount<'a> {
     /// The recorded write origins (rule, scrape or external) of the series that the recount of
     /// active series has not yet found in memory.
     pub(super) missing: SeriesOrigins,
-    /// The series that were found inactive and therefore not counted.
+    /// The series that the recount of active series found inactive and therefore did not count.
     pub(super) inactive: RoaringTreemap,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TenantUsage {
     /// The number of active and newly admitted series that count against each series limit. For the
-    /// daily limits of reserved series, it is the number of series that this shard leader created
-    /// on `day`.
+    /// daily limits on series in a reserved quota, it is the number of series that this shard
+    /// leader created on `day`.
     pub(super) counts: HashMap<Scope, u64>,
     day: Option<i64>,
     pub(super) admitted: HashMap<Labels, AdmittedSeries>,
-    /// For each limit, the remaining capacity that the usage ledger last reported, and the number
-    /// of series admitted locally since then.
+    /// For each series limit, the remaining capacity that the cluster-wide usage ledger last
+    /// reported, and the number of series admitted locally since then.
     headroom: HashMap<Scope, (u64, u64)>,
 }
 
@@ -100,7 +100,7 @@ impl TenantUsage {
         let Recount { shard, now_ms, next_ref, origins, empty_scrapes, missing, inactive, .. } =
             &mut *recount;
         let was_failed_scrape = |time: i64| empty_scrapes.contains(&time);
-        shard.visit_series_activity(
+        shard.visit_series_with_labels_if_active(
             tenant,
             (*now_ms - ACTIVE_MS, *next_ref),
             &names,
@@ -139,8 +139,8 @@ impl TenantUsage {
         self.headroom.retain(|scope, _| scope.metric_name().is_none() || self.counts.contains_key(scope));
     }
 
-    /// Keeps only the admitted series that the recount missed because their write was still in
-    /// flight.
+    /// Of the series that were admitted under the limits, keeps only those that the periodic
+    /// recount of active series missed because their write was still in flight.
     fn retain_in_flight_series(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
         let Recount { shard, now_ms, now, next_ref, inactive, .. } = recount;
         let admitted: Vec<_> = std::mem::take(&mut self.admitted).into_iter().collect();
@@ -148,7 +148,7 @@ impl TenantUsage {
             shard.lookup_series_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
         let has_ended_again = |previous: ReactivatedSeries| {
             let state =
-                shard.inactive_series(tenant, &[previous.series_ref], now_ms - ACTIVE_MS).pop().flatten();
+                shard.labels_and_last_timestamp_of_inactive_series(tenant, &[previous.series_ref], now_ms - ACTIVE_MS).pop().flatten();
             state.is_some_and(|(_, last_ms)| last_ms > previous.last_ms)
         };
 
@@ -178,11 +178,11 @@ impl TenantUsage {
             .unwrap_or((limit.saturating_sub(self.series_count_in_scope(scope)), 0))
     }
 
-    /// Returns how many more series may be admitted under each limit in `claims` while the
-    /// cluster-wide usage ledger is unavailable: this shard's equal share of the last known
+    /// Returns how many more series may be admitted under each limit in `claims` while the ledger
+    /// of cluster-wide series usage is unavailable: this shard's equal share of the last known
     /// remaining capacity. During a failover of the ledger, that capacity is capped to
-    /// `limit / TOLERANCE_DIVISOR`. Reserved series get their full share immediately, since alerts
-    /// must not wait for the failover.
+    /// `limit / TOLERANCE_DIVISOR`. Series in a reserved quota are exempt from the cap, since
+    /// alerts must not wait for the failover.
     pub(super) fn series_headroom_during_ledger_outage(
         &self,
         claims: &Claims,

@@ -37,7 +37,7 @@ enum RoutesSubcommand {
     },
 }
 
-pub(super) async fn run_routes_command(
+pub(super) async fn run_alert_routes_command(
     routes: Routes,
     client: &Client,
     out: &mut String,
@@ -137,11 +137,11 @@ fn write_route_tree<'r>(
 }
 
 /// Validates Alertmanager configuration files and their templates.
-pub(super) fn check_config_files(files: &[PathBuf], out: &mut String) -> Result<(), String> {
+pub(super) fn validate_alertmanager_config_files(files: &[PathBuf], out: &mut String) -> Result<(), String> {
     let mut failed_count = 0;
     for file in files {
         out.push_str(&format!("Checking '{}'", file.display()));
-        match alertmanager::load_config(Some(file), &[]) {
+        match alertmanager::load_alertmanager_config(Some(file), &[]) {
             Err(error) => {
                 failed_count += 1;
                 out.push_str(&format!("  FAILED: {error}\n"));

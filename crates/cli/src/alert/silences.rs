@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::Client;
 use super::{
-    CommonFlags, append_filter_params, expand_alert_name, now_ms, parse_api_timestamp_ms,
+    CommonFlags, append_filter_params, convert_bare_alert_name_to_matcher, now_ms, parse_api_timestamp_ms,
     parse_key_value_pairs, print,
 };
 
@@ -218,7 +218,7 @@ pub(super) async fn run_silence_command(
 
             let start = start.map_or(Ok(now_ms()), |start| parse_rfc3339_flag(&start))?;
             let end = resolve_silence_end_time(start, end.as_deref(), Some(&duration), 0)?;
-            let matchers = expand_alert_name(matchers)
+            let matchers = convert_bare_alert_name_to_matcher(matchers)
                 .iter()
                 .map(|text| parse_api_matcher(text))
                 .collect::<Result<Vec<_>, _>>()?;

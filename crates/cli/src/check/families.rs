@@ -35,7 +35,7 @@ pub(super) fn parse_metric_families(text: &[u8]) -> Result<BTreeMap<String, Fami
     let mut families = BTreeMap::new();
     loop {
         match parser.next() {
-            Ok(Some(entry)) => add_exposition_entry(&mut families, &entry)
+            Ok(Some(entry)) => add_exposition_line_to_metric_families(&mut families, &entry)
                 .map_err(|problem| error_at_offset(parser.byte_offset(), &problem))?,
             Ok(None) => break,
             Err(DecodeError::Text { line, problem }) => return Err(error_at_line(line, &problem)),
@@ -50,16 +50,16 @@ pub(super) fn parse_metric_families(text: &[u8]) -> Result<BTreeMap<String, Fami
     Ok(families)
 }
 
-fn add_exposition_entry(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(), String> {
+fn add_exposition_line_to_metric_families(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(), String> {
     match entry {
         Entry::Help { family, help } if !help.as_escaped_str().trim().is_empty() => {
-            let (name, family) = get_or_create_family(families, &family.to_unescaped());
+            let (name, family) = get_or_create_metric_family(families, &family.to_unescaped());
             if std::mem::replace(&mut family.has_help, true) {
                 return Err(format!("second HELP line for metric name {name:?}"));
             }
         }
         Entry::Type { family, kind } => {
-            let (name, family) = get_or_create_family(families, &family.to_unescaped());
+            let (name, family) = get_or_create_metric_family(families, &family.to_unescaped());
             if family.kind.replace(*kind).is_some() {
                 return Err(format!(
                     "second TYPE line for metric name {name:?}, or TYPE reported after samples"
@@ -71,7 +71,7 @@ fn add_exposition_entry(families: &mut BTreeMap<String, Family>, entry: &Entry<'
             decode_series_labels(series.series, MetricKind::Unknown, &mut builder)
                 .map_err(|error| error.to_string())?;
             let labels = builder.build().map_err(|error| error.to_string())?;
-            let (_, family) = get_or_create_family(families, labels.metric_name());
+            let (_, family) = get_or_create_metric_family(families, labels.metric_name());
 
             let boundary_label = match *family.kind.get_or_insert(MetricKind::Unknown) {
                 MetricKind::Histogram => "le",
@@ -98,7 +98,7 @@ fn add_exposition_entry(families: &mut BTreeMap<String, Family>, entry: &Entry<'
 
 /// Returns the name and the entry of the family that metric `name` belongs to, creating the family
 /// if needed.
-fn get_or_create_family<'a>(
+fn get_or_create_metric_family<'a>(
     families: &'a mut BTreeMap<String, Family>,
     name: &str,
 ) -> (String, &'a mut Family) {

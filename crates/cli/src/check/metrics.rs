@@ -67,7 +67,7 @@ pub(super) fn run_check_metrics(args: Vec<String>) -> ExitCode {
         }
     };
 
-    let report = if should_lint { lint_families(&families) } else { String::new() };
+    let report = if should_lint { lint_metric_families(&families) } else { String::new() };
     eprint!("{report}");
     if options.extended {
         print!("{}", render_cardinality_table(&families));
@@ -76,17 +76,17 @@ pub(super) fn run_check_metrics(args: Vec<String>) -> ExitCode {
 }
 
 /// Returns the lint report, with one line per problem.
-fn lint_families(families: &BTreeMap<String, Family>) -> String {
+fn lint_metric_families(families: &BTreeMap<String, Family>) -> String {
     let mut report = String::new();
     for (name, family) in families {
-        let mut problems = find_lint_problems(name, family);
+        let mut problems = find_metric_family_lint_problems(name, family);
         problems.sort();
         report.extend(problems.iter().map(|problem| format!("{name} {problem}\n")));
     }
     report
 }
 
-fn find_lint_problems(name: &str, family: &Family) -> Vec<String> {
+fn find_metric_family_lint_problems(name: &str, family: &Family) -> Vec<String> {
     let kind = family.kind.unwrap_or_default();
     let is_typed = kind != MetricKind::Unknown;
     let [is_counter, is_histogram, is_summary] =
@@ -117,7 +117,7 @@ fn find_lint_problems(name: &str, family: &Family) -> Vec<String> {
         );
     }
 
-    if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, find_base_unit(word)?))) {
+    if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, find_base_unit_for_metric_name_word(word)?))) {
         report_if(unit != base, &format!("use base unit {base:?} instead of {unit:?}"));
     }
     for abbreviation in UNIT_ABBREVIATIONS.split(' ') {
@@ -147,7 +147,7 @@ fn is_camel_case(name: &str) -> bool {
     name.as_bytes().windows(2).any(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase())
 }
 
-fn find_base_unit(word: &str) -> Option<&'static str> {
+fn find_base_unit_for_metric_name_word(word: &str) -> Option<&'static str> {
     let unit = UNIT_PREFIXES.split(' ').find_map(|prefix| word.strip_prefix(prefix)).unwrap_or(word);
     UNITS.iter().find(|units| units.split(' ').any(|known| known == unit))?.split(' ').next()
 }
@@ -190,7 +190,7 @@ mod tests {
             a_seconds_bucket{le=\"+Inf\"} 1\na_seconds_sum 1\na_seconds_count 1\n\
             # HELP b B.\n# TYPE b summary\nb{quantile=\"0.5\"} 1\n# TYPE without_samples counter\n";
         let families = families::parse_metric_families(text.as_bytes()).unwrap();
-        assert_eq!(lint_families(&families), "");
+        assert_eq!(lint_metric_families(&families), "");
         let table = render_cardinality_table(&families);
         let rows: Vec<&str> = table.lines().map(str::trim_end).collect();
         assert_eq!(
@@ -214,11 +214,11 @@ mod tests {
             z_counter_ms metric names should not contain abbreviated units\n\
             z_counter_ms no help text\n\
             z_counter_ms non-histogram metrics should not have \"le\" label\n";
-        assert_eq!(lint_families(&families::parse_metric_families(text.as_bytes()).unwrap()), expected);
+        assert_eq!(lint_metric_families(&families::parse_metric_families(text.as_bytes()).unwrap()), expected);
     }
 
     #[test]
-    fn parse_errors_include_line_number() {
+    fn metrics_exposition_parse_errors_include_line_number() {
         for (text, expected) in [
             ("a 1\n# TYPE a gauge\n", "line 2: second TYPE line"),
             ("# HELP a b\n\n# HELP a c\n", "line 3: second HELP line"),

@@ -30,7 +30,7 @@ pub(super) fn run_check_slos(args: Vec<String>) -> ExitCode {
         Err(code) => return code,
     };
 
-    let (enabled_features, warnings) = config::features::parse_feature_names(&options.enable_feature);
+    let (enabled_features, warnings) = config::features::parse_feature_flags(&options.enable_feature);
     warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
 
     let mut defined_in = BTreeMap::new();

@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::Value;
 
 use super::render::{format_bytes, json_array_field, json_str_field, render_table};
-use super::{ServerFlags, parse_and_run_command, request_api_data};
+use super::{ServerFlags, parse_and_run_cli_command, request_api_data};
 
 #[derive(Parser, Debug)]
 #[command(
@@ -28,7 +28,7 @@ enum Command {
 
 /// Runs `isobar federation` with the arguments that follow the command name.
 pub fn run_federation_command(args: Vec<String>) -> ExitCode {
-    parse_and_run_command("isobar federation", args, async |Command::Status { at: server, json }| {
+    parse_and_run_cli_command("isobar federation", args, async |Command::Status { at: server, json }| {
         let status = request_api_data(&server, &Method::GET, "federation/status", "").await?;
         Ok(if json {
             format!("{status:#}\n")

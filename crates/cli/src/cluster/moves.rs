@@ -30,10 +30,10 @@ pub(super) async fn move_replica(
     let form = format!("shard={shard}&from={}&to={}", percent_encode(from), percent_encode(to));
     request_api_data(server, &Method::POST, "cluster/move", &form).await?;
     let pending_moves = |status: &Value| {
-        let replicas = replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
+        let replicas = shard_replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
         replicas.map(|(shard, _)| format!("shard {shard}")).collect()
     };
-    wait_for_moves(server, &format!("the replica on {from}"), pending_moves).await?;
+    wait_for_replica_moves(server, &format!("the replica on {from}"), pending_moves).await?;
     Ok(format!("moved the replica of shard {shard} from {from} to {to}\n"))
 }
 
@@ -44,18 +44,18 @@ pub(super) async fn drain_node(
     fewer_zones: bool,
 ) -> Result<String, String> {
     let form = format!("node={}&fewer_zones={fewer_zones}", percent_encode(node));
-    request_drain(server, &form).await?;
+    request_node_drain(server, &form).await?;
     let pending_moves = |status: &Value| {
-        replicas_on_node(status, node).into_iter().map(|(shard, _)| format!("shard {shard}")).collect()
+        shard_replicas_on_node(status, node).into_iter().map(|(shard, _)| format!("shard {shard}")).collect()
     };
-    wait_for_moves(server, node, pending_moves).await?;
+    wait_for_replica_moves(server, node, pending_moves).await?;
 
     let clock = SystemClock::new();
     let mut previous_samples = u64::MAX;
     let mut last_progress = clock.monotonic_time();
-    while let Some((samples, message)) = request_drain(server, &form).await? {
+    while let Some((samples, message)) = request_node_drain(server, &form).await? {
         if samples < previous_samples {
-            print_progress(&format!("{node}: {samples} samples left to send to remote write\n"));
+            print_progress_to_stderr(&format!("{node}: {samples} samples left to send to remote write\n"));
             last_progress = clock.monotonic_time();
         } else if clock.monotonic_time().saturating_sub(last_progress) >= QUEUE_STALL_TIMEOUT {
             let state = message.split("; ").next().unwrap_or_default();
@@ -73,9 +73,9 @@ pub(super) async fn drain_node(
     ))
 }
 
-/// Requests a drain. If the node's remote write queue is still not empty after the server has
-/// waited a few seconds, returns the number of queued samples and the server's message.
-async fn request_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, String)>, String> {
+/// Asks the server to drain a node. If the node's remote write queue is still not empty after the
+/// server has waited a few seconds, returns the number of queued samples and the server's message.
+async fn request_node_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, String)>, String> {
     let Err(message) = request_api_data(server, &Method::POST, "cluster/drain", form).await else {
         return Ok(None);
     };
@@ -87,7 +87,7 @@ async fn request_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, 
 }
 
 /// Permanently removes a node from the cluster.
-pub(super) async fn remove_node(server: &ServerFlags, node: &str) -> Result<String, String> {
+pub(super) async fn remove_node_from_cluster(server: &ServerFlags, node: &str) -> Result<String, String> {
     let caveat = remote_write_warning_if_unreachable(server, node).await?;
     request_api_data(server, &Method::POST, "cluster/remove", &format!("node={}", percent_encode(node)))
         .await?;
@@ -122,7 +122,7 @@ pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> R
 
     loop {
         let response = request_api_data(server, &Method::POST, "cluster/rebalance", "").await?;
-        print_progress(&render_replica_move_lines(json_array_field(&response, "moves")));
+        print_progress_to_stderr(&render_replica_move_lines(json_array_field(&response, "moves")));
 
         let moving_shards = |status: &Value| {
             let shards = json_array_field(status, "shards").iter().filter(|shard| has_leaving_replica(shard));
@@ -154,7 +154,7 @@ fn has_leaving_replica(shard: &Value) -> bool {
 
 /// Returns the shards with a replica on `node` (a name or ID), and whether each of these replicas
 /// is leaving.
-fn replicas_on_node(status: &Value, node: &str) -> Vec<(u64, bool)> {
+fn shard_replicas_on_node(status: &Value, node: &str) -> Vec<(u64, bool)> {
     let id = find_cluster_member(status, node).map_or("", |member| json_str_field(member, "node"));
     let shards = json_array_field(status, "shards").iter().filter_map(|shard| {
         let replica = json_array_field(shard, "replicas")
@@ -205,13 +205,13 @@ fn render_planned_moves(moves: &[Value]) -> String {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn print_progress(text: &str) {
+pub(super) fn print_progress_to_stderr(text: &str) {
     eprint!("{text}");
 }
 
 /// Polls the cluster status until `pending_moves` returns an empty list, and prints the progress
 /// whenever it changes.
-async fn wait_for_moves(
+async fn wait_for_replica_moves(
     server: &ServerFlags,
     subject: &str,
     pending_moves: impl Fn(&Value) -> Vec<String>,
@@ -228,7 +228,7 @@ async fn wait_for_moves(
         let status = request_api_data(server, &Method::GET, "cluster/status", "").await;
         let now = clock.monotonic_time();
         match status {
-            Err(message) => print_progress(&format!("{message}; retrying\n")),
+            Err(message) => print_progress_to_stderr(&format!("{message}; retrying\n")),
             Ok(status) => {
                 let pending = pending_moves(&status);
                 if pending.is_empty() {
@@ -236,7 +236,7 @@ async fn wait_for_moves(
                 }
 
                 if let Some(note) = find_disk_space_warning(&status).filter(|note| *note != last_note) {
-                    print_progress(&format!("{note}\n"));
+                    print_progress_to_stderr(&format!("{note}\n"));
                     last_note = note.to_owned();
                 }
 
@@ -244,13 +244,13 @@ async fn wait_for_moves(
                 if pending.len() != previous_count {
                     let done = total.saturating_sub(pending.len());
                     let estimate = format_time_remaining(now, done, pending.len());
-                    print_progress(&format!(
+                    print_progress_to_stderr(&format!(
                         "{subject}: {} of {total} replicas left to move{estimate}\n",
                         pending.len()
                     ));
                     (previous_count, last_change) = (pending.len(), now);
                 } else if now.saturating_sub(last_change) >= STALL_WARNING_AFTER {
-                    print_progress(&format!(
+                    print_progress_to_stderr(&format!(
                         "{subject}: no progress for {} s ({}); isobar cluster status shows the progress of each replica\n",
                         STALL_WARNING_AFTER.as_secs(),
                         pending.join(", ")
@@ -287,9 +287,9 @@ mod tests {
                        {"shard": 2, "replicas": [replica("0b", false)]}],
         });
 
-        assert_eq!(replicas_on_node(&status, "a"), [(1, true)]);
-        assert_eq!(replicas_on_node(&status, "0b"), [(1, false), (2, false)]);
-        assert_eq!(replicas_on_node(&status, "c"), []);
+        assert_eq!(shard_replicas_on_node(&status, "a"), [(1, true)]);
+        assert_eq!(shard_replicas_on_node(&status, "0b"), [(1, false), (2, false)]);
+        assert_eq!(shard_replicas_on_node(&status, "c"), []);
         assert_eq!(
             json_array_field(&status, "shards").iter().filter(|shard| has_leaving_replica(shard)).count(),
             1
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_time_is_extrapolated_from_progress() {
+    fn remaining_time_of_replica_moves_is_extrapolated_from_progress() {
         assert_eq!(format_time_remaining(Duration::from_secs(9), 0, 3), "");
         assert_eq!(format_time_remaining(Duration::from_secs(60), 2, 3), ", about 1m30s");
     }

@@ -59,7 +59,7 @@ fn render_status_notes(status: &Value) -> String {
 }
 
 /// Renders the cluster settings, one per line.
-pub(super) fn render_settings(status: &Value) -> String {
+pub(super) fn render_cluster_settings(status: &Value) -> String {
     let mut out = format!("version {}\n", json_u64_field(status, "settingsVersion"));
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!("{key}={}\n", value.as_str().unwrap_or(""));
@@ -67,7 +67,7 @@ pub(super) fn render_settings(status: &Value) -> String {
     out + &render_status_notes(status)
 }
 
-fn build_member_row(member: &Value) -> Vec<String> {
+fn build_cluster_member_table_row(member: &Value) -> Vec<String> {
     let meta_group_role = match (&member["metaLeader"], &member["metaVoter"]) {
         (Value::Bool(true), _) => "leader",
         (_, Value::Bool(true)) => "voter",
@@ -98,7 +98,7 @@ fn build_member_row(member: &Value) -> Vec<String> {
     ]
 }
 
-fn build_replica_move_row(replica_move: &Value) -> Vec<String> {
+fn build_replica_move_table_row(replica_move: &Value) -> Vec<String> {
     let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
     let bytes = json_u64_field(replica_move, "bytes");
     let total = json_u64_field(replica_move, "total");
@@ -118,7 +118,7 @@ fn build_replica_move_row(replica_move: &Value) -> Vec<String> {
 }
 
 /// Renders the output of `isobar cluster status`.
-pub(super) fn render_status(status: &Value) -> String {
+pub(super) fn render_cluster_status(status: &Value) -> String {
     let waiting_reason = json_str_field(status, "waitsFor");
     if !waiting_reason.is_empty() {
         return format!("node {} is not in its cluster: {waiting_reason}\n", json_str_field(status, "node"));
@@ -143,7 +143,7 @@ pub(super) fn render_status(status: &Value) -> String {
         shards.len()
     );
 
-    let rows: Vec<_> = members.iter().map(build_member_row).collect();
+    let rows: Vec<_> = members.iter().map(build_cluster_member_table_row).collect();
     out += &render_table(&["NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS"], &rows);
     out.push('\n');
 
@@ -174,7 +174,7 @@ pub(super) fn render_status(status: &Value) -> String {
     if !moves.is_empty() {
         out += &render_table(
             &["MOVES", "FROM", "TO", "TRANSFERRED", "LEFT"],
-            &moves.iter().map(build_replica_move_row).collect::<Vec<_>>(),
+            &moves.iter().map(build_replica_move_table_row).collect::<Vec<_>>(),
         );
         out.push('\n');
     }
@@ -210,7 +210,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn renders_nodes_shards_moves_and_problems() {
+    fn cluster_status_shows_nodes_shards_replica_moves_and_problems() {
         let member = |node: &str, name: &str, is_reachable: bool, led_shards: u64| {
             json!({"node": node, "name": name, "zone": "z", "address": "h:1", "answers": is_reachable, "metaVoter": true,
                    "metaLeader": led_shards > 0, "replicas": 1, "leads": led_shards,
@@ -227,7 +227,7 @@ mod tests {
                       {"shard": 1, "from": "", "to": "b", "bytes": 0, "total": 0, "secondsLeft": null}],
         });
 
-        let rendered = render_status(&response);
+        let rendered = render_cluster_status(&response);
         let expected = "\
 cluster eu (NOT HEALTHY): 2 nodes, 1 unreachable; 1 shards, 0 without leader, 1 under-replicated
 
@@ -250,11 +250,11 @@ NOTE: a certificate runs out
 ";
         assert_eq!(rendered, expected);
         assert_eq!(
-            render_settings(&response),
+            render_cluster_settings(&response),
             "version 2\nreplication-factor=3\nNOTE: a certificate runs out\n"
         );
 
         let waiting = json!({"node": "0a", "waitsFor": "1 of 3 nodes to form a cluster are here"});
-        assert!(render_status(&waiting).contains("not in its cluster: 1 of 3"));
+        assert!(render_cluster_status(&waiting).contains("not in its cluster: 1 of 3"));
     }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::render::{json_array_field, json_str_field, render_table};
 
 /// Returns the sort order of a target by health: 0 down, 1 up with a warning, 2 unknown, 3 up.
-fn health_rank(target: &Value) -> u8 {
+fn scrape_target_health_sort_key(target: &Value) -> u8 {
     match (json_str_field(target, "health"), json_str_field(target, "lastWarning")) {
         ("down", _) => 0,
         ("up", "") => 3,
@@ -20,7 +20,7 @@ fn health_rank(target: &Value) -> u8 {
 /// Renders a response of `/api/v1/targets`.
 pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
     let targets = json_array_field(&response["data"], "activeTargets");
-    let up_count = targets.iter().filter(|target| health_rank(target) == 3).count();
+    let up_count = targets.iter().filter(|target| scrape_target_health_sort_key(target) == 3).count();
     let mut out = format!("{} targets, {up_count} up", targets.len());
 
     let mut targets_per_node: BTreeMap<&str, usize> = BTreeMap::new();
@@ -48,9 +48,9 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
     }
 
     let mut shown: Vec<&Value> =
-        targets.iter().filter(|target| !only_unhealthy || health_rank(target) < 3).collect();
+        targets.iter().filter(|target| !only_unhealthy || scrape_target_health_sort_key(target) < 3).collect();
     shown.sort_by_key(|target| {
-        (health_rank(target), json_str_field(target, "scrapePool"), json_str_field(target, "scrapeUrl"))
+        (scrape_target_health_sort_key(target), json_str_field(target, "scrapePool"), json_str_field(target, "scrapeUrl"))
     });
     if shown.is_empty() {
         return out;

@@ -12,8 +12,8 @@ use formats::text::write::TextWriter;
 use formats::{NORMAL_NAN, format_float};
 use model::{Histogram, Labels, METRIC_NAME, Sample, is_stale};
 
-/// The maximum number of metric names that the dump report lists for each kind of omitted or
-/// altered sample.
+/// The maximum number of metric names that are reported for each kind of sample that an OpenMetrics
+/// dump omits or alters.
 const MAX_LISTED_METRICS: usize = 10;
 
 /// The number and the metric names of the samples that the dump omits or alters for one reason.
@@ -93,7 +93,7 @@ impl<W: Write> DumpWriter<W> {
                 }
                 let seconds = timestamp / 1000;
                 let ms = timestamp % 1000;
-                let extra_digit = digit_against_timestamp_truncation(timestamp);
+                let extra_digit = extra_digit_to_prevent_timestamp_truncation(timestamp);
                 writeln!(self.out, "{series} {} {seconds}.{ms:03}{extra_digit}", format_float(value))?;
                 self.samples += 1;
             }
@@ -124,7 +124,7 @@ impl<W: Write> DumpWriter<W> {
 
 /// Returns an extra digit to append to a timestamp in seconds, if one is needed. promtool
 /// multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
-fn digit_against_timestamp_truncation(timestamp: i64) -> &'static str {
+fn extra_digit_to_prevent_timestamp_truncation(timestamp: i64) -> &'static str {
     if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp { "" } else { "1" }
 }
 
@@ -133,14 +133,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_survive_truncation_and_rounding() {
+    fn dumped_timestamps_parse_back_exactly_whether_truncated_or_rounded() {
         for base in [0, 1_080_000_000_000, 1_790_000_000_000, 2_150_000_000_000] {
             for timestamp in base..base + 3000 {
                 let text = format!(
                     "{}.{:03}{}",
                     timestamp / 1000,
                     timestamp % 1000,
-                    digit_against_timestamp_truncation(timestamp)
+                    extra_digit_to_prevent_timestamp_truncation(timestamp)
                 );
                 let read = text.parse::<f64>().unwrap() * 1000.0;
                 assert_eq!((read as i64, read.round() as i64), (timestamp, timestamp), "{text}");

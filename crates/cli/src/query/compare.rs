@@ -79,10 +79,10 @@ pub(super) struct Compare {
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
     /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched with = are ignored.
-    #[arg(long = "old.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
+    #[arg(long = "old.match", value_name = "SELECTOR", value_parser = parse_extra_label_matchers_flag)]
     old_matchers: Option<AddedMatchers>,
     /// Like --old.match, for the new server.
-    #[arg(long = "new.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
+    #[arg(long = "new.match", value_name = "SELECTOR", value_parser = parse_extra_label_matchers_flag)]
     new_matchers: Option<AddedMatchers>,
     /// Header to send to the old server; may be repeated.
     #[arg(long = "old.header", value_name = "NAME=VALUE")]
@@ -101,7 +101,7 @@ pub(super) struct Compare {
 #[derive(Clone, Debug, Default)]
 struct AddedMatchers(Vec<Matcher>);
 
-fn parse_added_matchers(text: &str) -> Result<AddedMatchers, String> {
+fn parse_extra_label_matchers_flag(text: &str) -> Result<AddedMatchers, String> {
     let matchers =
         promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
     if matchers.iter().any(|matcher| matcher.name() == METRIC_NAME) {
@@ -144,7 +144,7 @@ impl EvalGrid {
 /// Runs `isobar query compare`. The command succeeds if no result differs, no query fails, and at
 /// least one expression has equal, non-empty results.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn run_compare_command(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
+pub(super) fn run_query_compare_command(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
     match crate::block_on(compare_servers(command, http_config, json)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -185,14 +185,14 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
                         ComparisonKind::Expression,
                         &input.origin,
                         &text,
-                        servers.compare_expression(expr, grid).await,
+                        servers.compare_query_results_of_expression(expr, grid).await,
                     )?;
                 }
             }
         }
 
         let unseen = input
-            .read_and_recorded_selectors()
+            .input_and_output_series_selectors()
             .into_iter()
             .filter(|selector| seen_selectors.insert(selector.clone()));
         history_selectors.extend(unseen.map(|selector| (&input.origin, selector)));
@@ -205,7 +205,7 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
         for (origin, selector) in history_selectors {
             let text = format!("count by (__name__) ({selector})");
             let outcome = match inputs::parse_range_expression(&text) {
-                Ok(expr) => servers.compare_expression(&expr, history_grid).await,
+                Ok(expr) => servers.compare_query_results_of_expression(&expr, history_grid).await,
                 Err(reason) => Outcome::Skipped(reason),
             };
             report.record_comparison_outcome(ComparisonKind::History, origin, &text, outcome)?;
@@ -254,7 +254,7 @@ impl ComparedServer {
         ignored: &[IgnoredLabel],
     ) -> Result<RangeResults, ApiError> {
         let mut expr = expr.clone();
-        for_each_selector_mut(&mut expr, &mut |selector| {
+        modify_each_promql_selector(&mut expr, &mut |selector| {
             selector.matchers.extend(self.matchers.iter().cloned())
         });
 
@@ -350,26 +350,27 @@ impl ServerPair {
         }
     }
 
-    async fn compare_expression(&self, expr: &Expr, grid: EvalGrid) -> Outcome {
+    async fn compare_query_results_of_expression(&self, expr: &Expr, grid: EvalGrid) -> Outcome {
         let compared = async {
             let (mut old, mut new) = self.query_old_and_new_servers(expr, grid, 0).await?;
             if old.is_empty() && new.is_empty() {
                 return Ok(Outcome::Empty);
             }
 
-            let mut differences = results::find_differences(&old, &new, self.tolerance);
+            let mut differences = results::diff_range_query_results(&old, &new, self.tolerance);
             if !differences.is_empty() && self.time_tolerance > 0 {
                 for shift in [-self.time_tolerance, self.time_tolerance] {
                     let (near_old, near_new) = self.query_old_and_new_servers(expr, grid, shift).await?;
                     old.add_time_shifted_points(near_old);
                     new.add_time_shifted_points(near_new);
                 }
-                differences = results::find_differences(&old, &new, self.tolerance);
+                differences = results::diff_range_query_results(&old, &new, self.tolerance);
             }
 
             Ok(match differences.is_empty() {
-                // A series that only one server has at the edge of the time range is tolerated, but
-                // it is no evidence that the servers agree.
+                // No difference was found although only one server returned series, because series
+                // at the edge of the time range are tolerated. Report the result as empty rather
+                // than equal.
                 true if old.is_empty() || new.is_empty() => Outcome::Empty,
                 true => Outcome::Equal,
                 false => Outcome::Different(differences),
@@ -379,10 +380,10 @@ impl ServerPair {
     }
 }
 
-fn for_each_selector_mut(expr: &mut Expr, change: &mut impl FnMut(&mut Selector)) {
+fn modify_each_promql_selector(expr: &mut Expr, change: &mut impl FnMut(&mut Selector)) {
     match &mut expr.kind {
         ExprKind::Selector(selector) => change(selector),
         ExprKind::Matrix(matrix) => change(&mut matrix.selector),
-        _ => expr.children_mut().into_iter().for_each(|child| for_each_selector_mut(child, change)),
+        _ => expr.children_mut().into_iter().for_each(|child| modify_each_promql_selector(child, change)),
     }
 }

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use model::regex::is_printable;
-use promql::quote::{escape_for_terminal, quote};
+use promql::quote::{escape_for_terminal, quote_go_string};
 use serde_json::{Map, Value};
 
 /// Renders the `data` of an instant or range query response.
@@ -99,7 +99,7 @@ fn parse_label_pairs(metric: &Value) -> Vec<(String, String)> {
 
 fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
     let mut formatted: Vec<String> =
-        pairs.map(|(name, value)| format!("{}={}", escape_for_terminal(name), quote(value))).collect();
+        pairs.map(|(name, value)| format!("{}={}", escape_for_terminal(name), quote_go_string(value))).collect();
     formatted.sort_unstable();
     formatted.join(", ")
 }
@@ -155,8 +155,8 @@ fn format_histogram_point(pair: &Value) -> String {
     let buckets: Vec<String> = json_array_or_empty(&histogram["buckets"]).iter().map(format_bucket).collect();
     format!(
         "Count: {}, Sum: {}, Buckets: [{}] @[{}]",
-        model::number::format_fixed(float(&histogram["count"]), 6),
-        model::number::format_fixed(float(&histogram["sum"]), 6),
+        model::number::format_float_with_fixed_decimals(float(&histogram["count"]), 6),
+        model::number::format_float_with_fixed_decimals(float(&histogram["sum"]), 6),
         buckets.join(" "),
         format_timestamp(&pair[0])
     )

@@ -48,7 +48,7 @@ struct AnalyzeCommand {
     limit: u16,
 }
 
-pub(super) fn run_analyze_command(args: Vec<String>) -> ExitCode {
+pub(super) fn run_tsdb_analyze_command(args: Vec<String>) -> ExitCode {
     match crate::parse_command_args("isobar tsdb analyze", args, 2)
         .map(|command| crate::block_on(analyze_cardinality(command)))
     {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use backup::{BackupProgress, Destination, Repository, RestoreOptions};
 use clap::{Args, Parser};
-use config::backup::load_destination;
+use config::backup::load_backup_destination;
 use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
 use promql::quote::escape_for_terminal;
@@ -138,7 +138,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
 
     let pod = command.pod.zip(command.pods);
     if let Some((ordinal, pods)) = pod
-        && (ordinal >= pods || command.data_dir.as_deref().is_some_and(RestoreDir::is_in_use))
+        && (ordinal >= pods || command.data_dir.as_deref().is_some_and(RestoreDir::holds_existing_node_data))
     {
         println!("nothing to restore: this pod has data already, or no part of the backup");
         return ExitCode::SUCCESS;
@@ -197,7 +197,7 @@ fn run_with_backup_location(
     };
 
     let (destination, ignored) =
-        match load_destination(location.location.as_deref(), location.objstore_config.as_deref()) {
+        match load_backup_destination(location.location.as_deref(), location.objstore_config.as_deref()) {
             Ok(found) => found,
             Err(error) => return fail(2, &error),
         };

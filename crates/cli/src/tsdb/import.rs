@@ -176,7 +176,7 @@ impl Import {
 
     /// Builds the selection of series and time range to import from the command-line flags. Fails
     /// if the flags contradict each other.
-    fn build_import_selection(&self) -> Result<Selection, String> {
+    fn series_and_time_selection_from_flags(&self) -> Result<Selection, String> {
         if self.is_remote_read_source() && (self.start.is_none() || self.end.is_none()) {
             return Err("a remote read source requires --start and --end".to_owned());
         }
@@ -206,8 +206,8 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let result = command.build_import_selection().map_err(|error| (2, error));
-    match result.and_then(|selection| import_and_verify(&command, selection).map_err(|error| (1, error))) {
+    let result = command.series_and_time_selection_from_flags().map_err(|error| (2, error));
+    match result.and_then(|selection| import_and_verify_samples(&command, selection).map_err(|error| (1, error))) {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
         Ok(Verdict::OtherSender) => ExitCode::from(3),
@@ -219,7 +219,7 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
     }
 }
 
-fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, String> {
+fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<Verdict, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
     if command.dry_run {
@@ -227,7 +227,7 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
             open_import_source(command, selection, &command.build_label_policy(None), &runtime)?;
         let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
         source.check_samples_are_decodable(Purpose::Read)?;
-        return dry_run::run_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
+        return dry_run::run_tsdb_import_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
     let endpoint = Endpoint::new(command.http_config.as_deref(), &command.headers, command.retry_timeout)?;
@@ -286,9 +286,9 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
         &checkpoint,
     )?;
     let verdict = verify::verify_import(&mut *source, &plan, &pipeline, &client, scope)?;
-    // Keep the progress file if the server has another sender's samples, so that a rerun
-    // with --live-since only has to verify. If samples are missing, remove it, because a rerun has
-    // to send them again.
+    // Keep the import's progress file if the server has samples from another sender, so that a
+    // rerun with --live-since only has to verify. If samples are missing, remove it, because a
+    // rerun has to send them again.
     if verdict != Verdict::OtherSender {
         checkpoint.remove_progress_file()?;
     }

@@ -6,11 +6,11 @@ use std::str::CharIndices;
 /// Rejects a malformed glob pattern. As in Go, a syntax error after a `*` counts only if some file
 /// matches the pattern up to that point.
 pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
-    let Some(error_offset) = first_error_offset(pattern) else { return Ok(()) };
+    let Some(error_offset) = first_glob_syntax_error_offset(pattern) else { return Ok(()) };
     let valid = &pattern[..error_offset];
     if valid.contains('*') {
         let reached = &valid[..valid.rfind(['*', '/']).map_or(0, |at| at + 1)];
-        if golang::glob::glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
+        if golang::glob::expand_file_glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
             return Ok(());
         }
     }
@@ -18,12 +18,12 @@ pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
 }
 
 /// Returns the offset of the first malformed character class or escape.
-fn first_error_offset(pattern: &str) -> Option<usize> {
+fn first_glob_syntax_error_offset(pattern: &str) -> Option<usize> {
     let mut chars = pattern.char_indices().peekable();
     while let Some((at, c)) = chars.next() {
         let is_valid = match c {
             '\\' => chars.next().is_some(),
-            '[' => skip_char_class(&mut chars).is_some(),
+            '[' => skip_glob_character_class(&mut chars).is_some(),
             _ => true,
         };
         if !is_valid {
@@ -34,7 +34,7 @@ fn first_error_offset(pattern: &str) -> Option<usize> {
 }
 
 /// Skips a character class after its opening bracket. Returns `None` if it is malformed.
-fn skip_char_class(chars: &mut Peekable<CharIndices<'_>>) -> Option<()> {
+fn skip_glob_character_class(chars: &mut Peekable<CharIndices<'_>>) -> Option<()> {
     let skip_bound = |chars: &mut Peekable<CharIndices<'_>>| match chars.next()?.1 {
         '-' | ']' => None,
         '\\' => chars.next().map(drop),
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn malformed_patterns_are_rejected_as_in_go() {
+    fn malformed_glob_patterns_are_rejected_as_in_go() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("a.tmpl"), "").unwrap();
         let check = |pattern: &str| check_glob_pattern(&format!("{}/{pattern}", directory.path().display()));

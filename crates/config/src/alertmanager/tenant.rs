@@ -13,13 +13,13 @@ const FREE_FORM_KEYS: [&str; 7] =
 /// Loads a tenant's configuration from a document of Mimir's API. All its `template_files` are
 /// loaded, regardless of `templates`.
 pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplates), String> {
-    let parts = crate::load_standalone_section(document, "request", Path::new(""), &|_| None, |top| {
+    let parts = crate::load_standalone_yaml_mapping(document, "request", Path::new(""), &|_| None, |top| {
         (top.read_text("alertmanager_config"), top.read_text_map("template_files"))
     });
     let (text, files) = parts.map_err(|error| error.to_string())?;
     let text = text.ok_or("alertmanager_config is empty")?;
 
-    let root = yaml::parse(&text).map_err(|error| error.to_string())?;
+    let root = yaml::parse_yaml_document(&text).map_err(|error| error.to_string())?;
     for (key, value) in yaml_map_entries(&root) {
         match key {
             "global" => reject_file_and_environment_references(value, &[])?,
@@ -39,7 +39,7 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     for text in super::http_configs(&config)
         .flat_map(|(_, http)| [http.http_config_yaml(), http.sigv4_yaml().unwrap_or_default()])
     {
-        reject_file_and_environment_references(&yaml::parse(text).map_err(|error| error.to_string())?, &[])?;
+        reject_file_and_environment_references(&yaml::parse_yaml_document(text).map_err(|error| error.to_string())?, &[])?;
     }
     super::check_http_configs(&config)?;
 

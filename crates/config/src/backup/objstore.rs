@@ -30,7 +30,7 @@ pub(super) fn load_objstore_file(
 ) -> Result<(Destination, Vec<String>), ConfigError> {
     let file = path.to_string_lossy().into_owned();
     let text = read_text_file(path)
-        .and_then(|text| expand_variables(&text, env))
+        .and_then(|text| expand_environment_variables(&text, env))
         .map_err(|message| ConfigError::without_line_position(&file, message))?;
     let tree =
         parse_yaml(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
@@ -59,14 +59,14 @@ pub(super) fn load_objstore_file(
     };
 
     config.into_effective_config();
-    accept_keys_without_effect(&mut top, &["hedging_config"]);
+    mark_config_keys_as_ignored(&mut top, &["hedging_config"]);
     top.into_effective_config();
     let (problems, ignored, _) = reader.into_diagnostics_and_files();
     if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
 }
 
 /// Replaces each `$(NAME)` with the value of that environment variable, before the text is parsed.
-fn expand_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
+fn expand_environment_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
     let is_name =
         |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let mut expanded = String::new();
@@ -90,10 +90,10 @@ fn expand_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
     Ok(expanded)
 }
 
-fn accept_keys_without_effect(section: &mut Section<'_>, keys: &[&str]) {
+fn mark_config_keys_as_ignored(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
         section.record_key_without_effect(key);
-        section.get(key);
+        section.consume_non_null_yaml_value(key);
     }
 }
 
@@ -159,12 +159,12 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         ..S3Config::default()
     };
     s3.account.keys = access_key.map(Secret::new).zip(secret_key.map(Secret::new));
-    accept_keys_without_effect(config, &TUNING_KEYS);
+    mark_config_keys_as_ignored(config, &TUNING_KEYS);
 
     if let Some(mut http) = config.subsection("http_config") {
         s3.http.tls = crate::http::read_tls_config(&mut http);
         s3.http.tls.insecure_skip_verify |= http.read_bool_or_false("insecure_skip_verify");
-        accept_keys_without_effect(&mut http, &HTTP_TUNING_KEYS);
+        mark_config_keys_as_ignored(&mut http, &HTTP_TUNING_KEYS);
         http.into_effective_config();
     }
 

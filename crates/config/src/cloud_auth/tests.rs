@@ -15,15 +15,15 @@ fn load_config_with_env(text: &str, variables: &[(&str, &str)]) -> Result<Loaded
     load_config_from_str(text, "prometheus.yml", Path::new("/etc/p"), &env).map_err(|error| error.to_string())
 }
 
-fn load_remote_write(keys: &str) -> Result<LoadedConfig, String> {
+fn load_config_with_remote_write_keys(keys: &str) -> Result<LoadedConfig, String> {
     load_config_with_env(
         &format!("remote_write: [{{url: 'http://h/', {keys}}}]"),
         &[("HTTPS_PROXY", "http://proxy")],
     )
 }
 
-fn load_cloud_provider(keys: &str) -> Provider {
-    let mut loaded = load_remote_write(keys).unwrap();
+fn load_remote_write_cloud_auth_provider(keys: &str) -> Provider {
+    let mut loaded = load_config_with_remote_write_keys(keys).unwrap();
     assert_eq!((loaded.inactive_keys.len(), loaded.unsupported.len()), (0, 0), "{keys}");
     assert!(!format!("{} {:?}", loaded.to_yaml(), loaded.remote_write).contains("canary"), "{keys}");
     let Auth::Cloud(auth) = loaded.remote_write.remove(0).http.auth else { panic!("{keys}") };
@@ -39,10 +39,10 @@ fn all_sigv4_keys_are_read() {
     let key_pair = Some((Secret::new("a"), Secret::new("canary")));
     let account = Account { region, keys: key_pair, profile, role_arn, external_id, ..Account::default() };
     assert_eq!(
-        load_cloud_provider(keys),
+        load_remote_write_cloud_auth_provider(keys),
         Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) })
     );
-    assert!(matches!(load_cloud_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
+    assert!(matches!(load_remote_write_cloud_auth_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
 
     let loaded = load_config_with_env("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
     assert!(loaded.inactive_keys.is_empty() && loaded.to_yaml().contains("role_arn: o"));
@@ -50,7 +50,7 @@ fn all_sigv4_keys_are_read() {
 
 #[test]
 fn all_azuread_and_google_iam_keys_are_read() {
-    let azure = |keys: &str| match load_cloud_provider(&format!("azuread: {{{keys}}}")) {
+    let azure = |keys: &str| match load_remote_write_cloud_auth_provider(&format!("azuread: {{{keys}}}")) {
         Provider::Azure(azure) => azure,
         other => panic!("{other:?}"),
     };
@@ -86,12 +86,12 @@ fn all_azuread_and_google_iam_keys_are_read() {
 
     let china = azure("sdk: {}, cloud: AzureChina, scope: 'api://x/.default'");
     assert_eq!((&*china.login, &*china.scope), (AZURE_CLOUDS[1].1, "api://x/.default"));
-    let pkcs12 = load_remote_write(&format!(
+    let pkcs12 = load_config_with_remote_write_keys(&format!(
         "azuread: {{certificate: {{{ids}, certificate_path: a, certificate_password: p}}}}"
     ));
     assert!(pkcs12.unwrap().unsupported[0].contains("PKCS#12"));
 
-    let google = load_cloud_provider("google_iam: {credentials_file: key.json}");
+    let google = load_remote_write_cloud_auth_provider("google_iam: {credentials_file: key.json}");
     assert!(matches!(google, Provider::Google(google) if google.credentials_file == Some("key.json".into())));
 }
 
@@ -109,7 +109,7 @@ fn invalid_cloud_auth_is_rejected_as_in_prometheus() {
         ("azuread: {sdk: {}, cloud: Other}", "must provide a cloud"),
         ("google_iam: {file: f}", "field file not found"),
     ] {
-        let error = load_remote_write(keys).err().unwrap_or_default();
+        let error = load_config_with_remote_write_keys(keys).err().unwrap_or_default();
         assert!(error.contains(expected), "{keys}: {error}");
     }
     assert!(load_config_with_env("alerting: {alertmanagers: [{sigv4: {}, bearer_token: t}]}", &[]).is_err());
@@ -118,7 +118,7 @@ fn invalid_cloud_auth_is_rejected_as_in_prometheus() {
 #[test]
 fn oauth2_supports_the_jwt_bearer_grant() {
     let oauth2 =
-        |keys: &str| load_remote_write(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
+        |keys: &str| load_config_with_remote_write_keys(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
     let keys = "client_certificate_key_file: k, client_certificate_key_id: i, signature_algorithm: RS384, iss: s, \
                 audience: a, claims: {n: [1, x]}";
 
@@ -138,7 +138,7 @@ fn oauth2_supports_the_jwt_bearer_grant() {
 }
 
 #[test]
-fn unused_discovery_credentials_are_reported_as_inactive() {
+fn unused_service_discovery_credentials_are_reported_as_having_no_effect() {
     for (keys, expected) in [
         ("ec2_sd_configs: [{access_key: a}]", "access_key"),
         ("ec2_sd_configs: [{external_id: e}]", "external_id"),
@@ -203,7 +203,7 @@ fn sns_signing_uses_the_receivers_http_client() {
                 http_config: {proxy_url: 'http://proxy'}}, {topic_arn: t}]}]}";
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
-    let (config, _) = crate::alertmanager::load_config(Some(file.path()), &[]).unwrap();
+    let (config, _) = crate::alertmanager::load_alertmanager_config(Some(file.path()), &[]).unwrap();
     assert!(config.inactive_settings.is_empty());
 
     let summary = |(_, http): (String, _)| {

@@ -11,7 +11,7 @@ use super::ServeFlags;
 use crate::ConfigSources;
 
 /// Fails if `value` is not valid for `flag`. Does not resolve host names.
-pub(crate) fn check_flag_value(flag: &str, value: &str) -> Result<(), String> {
+pub(crate) fn validate_command_line_flag_value(flag: &str, value: &str) -> Result<(), String> {
     if flag == "cluster.listen-address" {
         let has_port = value.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         return if has_port { Ok(()) } else { Err(format!("{value:?} is not of the form HOST:PORT")) };
@@ -46,16 +46,16 @@ pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Resul
             .and_then(|saved| load(saved).ok())
             .ok_or(error)
     })?;
-    merge_flag_values(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
+    merge_config_file_values_with_command_line(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
 }
 
 /// Fails if a node would not start with the flag `values` from the configuration file and an empty
 /// command line.
 pub fn check_config_file_flags(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
-    merge_flag_values(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
+    merge_config_file_values_with_command_line(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
 }
 
-fn merge_flag_values(
+fn merge_config_file_values_with_command_line(
     args: &[String],
     values: BTreeMap<&'static str, String>,
     command_line: &ServeFlags,
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::flags::{Bytes, Millis, ReplicationFactorFlag};
 
-    fn load_isobar_block(block: &str) -> Result<crate::LoadedConfig, String> {
+    fn load_config_with_isobar_section(block: &str) -> Result<crate::LoadedConfig, String> {
         crate::load_config_from_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
             .map_err(|error| error.to_string())
     }
@@ -108,7 +108,7 @@ mod tests {
     fn merge_config_and_command_line_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
         let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        merge_flag_values(&args, load_isobar_block(block).unwrap().isobar.flags, &command_line)
+        merge_config_file_values_with_command_line(&args, load_config_with_isobar_section(block).unwrap().isobar.flags, &command_line)
     }
 
     #[test]
@@ -116,7 +116,7 @@ mod tests {
         let block = "{cluster: {name: c, listen_address: ':1', advertise_address: 'a:1', join: ['a:1', 'dns+b:2'], bootstrap_expect: 3, \
             replication_factor: 3, shards: 16, insecure: true, secret_file: s, tls_cert_file: c, tls_key_file: k, tls_ca_file: /ca}, \
             query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
-        assert_eq!(load_isobar_block(block).unwrap().inactive_keys, [""; 0]);
+        assert_eq!(load_config_with_isobar_section(block).unwrap().inactive_keys, [""; 0]);
 
         let flags = merge_config_and_command_line_flags(block, &[]).unwrap();
         let cluster = flags.cluster;
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_overrides_the_file_and_agents_ignore_cluster_keys() {
+    fn flags_override_the_config_file_and_agents_ignore_its_cluster_settings() {
         let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
         let merged =
             merge_config_and_command_line_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"])
@@ -158,17 +158,17 @@ mod tests {
     }
 
     #[test]
-    fn invalid_values_are_rejected_with_their_position_and_inactive_keys_are_listed() {
+    fn invalid_flag_values_in_the_config_file_are_rejected_and_ignored_keys_are_listed() {
         for key in
             ["shards: 0", "replication_factor: 2", "join: [a]", "listen_address: a", "bootstrap_expect: x"]
         {
-            let error = load_isobar_block(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
+            let error = load_config_with_isobar_section(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
             assert!(error.starts_with("p.yml:1:"), "{key}: {error}");
         }
-        let values = load_isobar_block("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
+        let values = load_config_with_isobar_section("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
         assert!(check_config_file_flags(&values).unwrap_err().ends_with("must be set together"));
         assert_eq!(
-            load_isobar_block("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
+            load_config_with_isobar_section("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
             ["isobar.query.max_series"]
         );
     }

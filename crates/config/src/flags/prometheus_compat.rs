@@ -79,7 +79,7 @@ pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>
             if !INTEGER_FLAGS.contains(&name) {
                 kept.push(arg);
             } else if let Some(value) = value.map(str::to_owned).or_else(|| args.next()) {
-                kept.push(format!("--{name}={}", normalize_integer(&value)));
+                kept.push(format!("--{name}={}", rewrite_float_notation_as_integer(&value)));
             } else {
                 kept.push(arg);
             }
@@ -96,7 +96,7 @@ pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>
 
 /// Rewrites a number such as `5e7` as the integer `50000000`. Other text is unchanged, so that the
 /// error message can quote it.
-fn normalize_integer(text: &str) -> String {
+fn rewrite_float_notation_as_integer(text: &str) -> String {
     match text.parse::<f64>() {
         Ok(number) if (0.0..1e18).contains(&number) => format!("{}", number.trunc()),
         _ => text.to_owned(),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn negated_flags_and_float_notation_are_accepted() {
+    fn negated_cli_flags_and_float_notation_for_integers_are_accepted() {
         let parse = |args: &[&str]| {
             parse_prometheus_args(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>()).unwrap().0
         };

@@ -108,13 +108,13 @@ impl NodeSizes {
     /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
     pub fn size_flag_values(&self) -> [(&'static str, String); 9] {
         [
-            ("ingest.series-cache-size", model::size::format(self.series_cache)),
-            ("ingest.memory-limit", model::size::format(self.memory_limit)),
-            ("query.memory-budget", model::size::format(self.query_budget)),
-            ("storage.cache-size", model::size::format(self.sample_cache)),
-            ("storage.index-cache-size", model::size::format(self.index_cache)),
-            ("storage.flush-size", model::size::format(self.flush_size)),
-            ("storage.wal-size", model::size::format(self.wal_size)),
+            ("ingest.series-cache-size", model::size::format_byte_size(self.series_cache)),
+            ("ingest.memory-limit", model::size::format_byte_size(self.memory_limit)),
+            ("query.memory-budget", model::size::format_byte_size(self.query_budget)),
+            ("storage.cache-size", model::size::format_byte_size(self.sample_cache)),
+            ("storage.index-cache-size", model::size::format_byte_size(self.index_cache)),
+            ("storage.flush-size", model::size::format_byte_size(self.flush_size)),
+            ("storage.wal-size", model::size::format_byte_size(self.wal_size)),
             ("storage.apply-threads", self.apply_threads.to_string()),
             ("storage.compaction-threads", self.compaction_threads.to_string()),
         ]
@@ -152,7 +152,7 @@ fn detect_memory_limit(root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn memory_limit_with_files(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn detect_memory_limit_from_mock_cgroup_files(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let common =
             [("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"), ("proc/self/cgroup", cgroup)];
@@ -165,15 +165,15 @@ mod tests {
 
     #[test]
     fn lowest_of_machine_memory_and_cgroup_limits_applies() {
-        assert_eq!(memory_limit_with_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
+        assert_eq!(detect_memory_limit_from_mock_cgroup_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
         let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
-        assert_eq!(memory_limit_with_files("0::/a/b\n", &nested), Some(500));
+        assert_eq!(detect_memory_limit_from_mock_cgroup_files("0::/a/b\n", &nested), Some(500));
         let version_1 = [("sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n")];
-        assert_eq!(memory_limit_with_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
+        assert_eq!(detect_memory_limit_from_mock_cgroup_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
     }
 
     #[test]
-    fn default_sizes_scale_with_the_machine_and_flags_override_them() {
+    fn default_cache_and_thread_pool_sizes_scale_with_the_machine_and_flags_override_them() {
         let small = SizeFlags::default().resolve_sizes_for_machine(512 * MIB, 1);
         assert_eq!(
             (small.series_cache, small.flush_size, small.wal_size, small.apply_threads),

@@ -18,14 +18,14 @@ const CONSUL_TOKEN: &str = "X-Consul-Token";
 
 /// Reads the discovery configurations of all service catalogs.
 pub(super) fn read_service_catalog_sd_configs(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
-    read_dns_sd(section, sources);
-    read_polled_sd_configs(section, sources, ("consul", 30_000), read_consul_sd);
-    read_polled_sd_configs(section, sources, ("docker", 60_000), |item, _| read_docker_sd(item));
-    read_polled_sd_configs(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd(item));
-    read_polled_sd_configs(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd(item));
+    read_dns_sd_configs(section, sources);
+    read_polled_sd_configs(section, sources, ("consul", 30_000), read_consul_sd_config);
+    read_polled_sd_configs(section, sources, ("docker", 60_000), |item, _| read_docker_sd_config(item));
+    read_polled_sd_configs(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd_config(item));
+    read_polled_sd_configs(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd_config(item));
 }
 
-fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
+fn read_dns_sd_configs(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     section.read_subsections("dns_sd_configs", "empty or null section in dns_sd_configs", |mut item| {
         let names = item.read_text_list("names");
         if names.is_empty() {
@@ -61,7 +61,7 @@ fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     });
 }
 
-fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
+fn read_consul_sd_config(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     let server = item.read_text_or("server", "localhost:8500");
     if server.trim().is_empty() {
         item.report_validation_error("server", "consul SD configuration requires a server address");
@@ -141,7 +141,7 @@ fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind>
 }
 
 /// Reads the URL of the Docker daemon, which must have a supported scheme.
-fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
+fn read_docker_daemon_url(item: &mut Section<'_>) -> Option<Secret> {
     let host = read_server_url(item, "host")?;
     let schemes = ["http://", "https://", "tcp://", "unix://"];
     if !schemes.iter().any(|scheme| host.expose().starts_with(scheme)) {
@@ -151,8 +151,8 @@ fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
     Some(host)
 }
 
-fn read_docker_sd(item: &mut Section<'_>) -> Option<Kind> {
-    let host = read_docker_host(item);
+fn read_docker_sd_config(item: &mut Section<'_>) -> Option<Kind> {
+    let host = read_docker_daemon_url(item);
     let port = read_port(item, 80);
     let filters = read_sd_filters(item);
     let host_networking_host = item.read_text_or("host_networking_host", "localhost");
@@ -160,8 +160,8 @@ fn read_docker_sd(item: &mut Section<'_>) -> Option<Kind> {
     Some(Kind::Docker(Docker { host: host?, port, filters, host_networking_host, match_first_network }))
 }
 
-fn read_docker_swarm_sd(item: &mut Section<'_>) -> Option<Kind> {
-    let host = read_docker_host(item);
+fn read_docker_swarm_sd_config(item: &mut Section<'_>) -> Option<Kind> {
+    let host = read_docker_daemon_url(item);
     let port = read_port(item, 80);
     let filters = read_sd_filters(item);
     let roles = [("tasks", Role::Tasks), ("services", Role::Services), ("nodes", Role::Nodes)];
@@ -169,7 +169,7 @@ fn read_docker_swarm_sd(item: &mut Section<'_>) -> Option<Kind> {
     Some(Kind::DockerSwarm(DockerSwarm { host: host?, role, port, filters }))
 }
 
-fn read_nomad_sd(item: &mut Section<'_>) -> Option<Kind> {
+fn read_nomad_sd_config(item: &mut Section<'_>) -> Option<Kind> {
     let server = match item.has_value("server") {
         true => item.read_url("server"),
         false if item.read_raw_text("server").is_some() => {

@@ -12,7 +12,7 @@ use crate::section::Section;
 pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     let key = "kubernetes_sd_configs";
     section.read_subsections(key, "empty or null section in kubernetes_sd_configs", |mut item| {
-        let http = http::read_client_config(&mut item, true);
+        let http = http::read_http_client_config(&mut item, true);
         let namespaces = item.subsection("namespaces").map(|mut namespaces| {
             let own_namespace = namespaces.read_bool_or_false("own_namespace");
             let names = namespaces.read_text_list("names");
@@ -30,7 +30,7 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
             );
         }
         let selectors = read_kubernetes_selectors(&mut item, role);
-        let attach = read_attach_metadata(&mut item);
+        let attach = read_kubernetes_attach_metadata_config(&mut item);
 
         if let (Some(access), Some(role)) = (access, role) {
             sources.push(Discovery::Kubernetes(Box::new(Kubernetes {
@@ -122,9 +122,9 @@ fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) ->
                 .report_validation_error("role", format!("duplicated selector role: {}", selected.as_str()));
         }
         if let Some(role) = item_role
-            && !allowed_selector_roles(role).contains(&selected)
+            && !allowed_kubernetes_selector_roles(role).contains(&selected)
         {
-            let allowed: Vec<&str> = allowed_selector_roles(role).iter().map(|role| role.as_str()).collect();
+            let allowed: Vec<&str> = allowed_kubernetes_selector_roles(role).iter().map(|role| role.as_str()).collect();
             let message = format!("{} role supports only {} selectors", role.as_str(), allowed.join(", "));
             section.report_validation_error("role", message);
         }
@@ -136,7 +136,7 @@ fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) ->
 }
 
 /// Returns the selector roles that are allowed when targets are discovered by `role`.
-fn allowed_selector_roles(role: Role) -> &'static [Role] {
+fn allowed_kubernetes_selector_roles(role: Role) -> &'static [Role] {
     match role {
         Role::Pod => &[Role::Pod, Role::Node],
         Role::Service => &[Role::Service],
@@ -198,7 +198,7 @@ pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn read_attach_metadata(item: &mut Section<'_>) -> Attach {
+fn read_kubernetes_attach_metadata_config(item: &mut Section<'_>) -> Attach {
     let Some(mut section) = item.subsection("attach_metadata") else { return Attach::default() };
     let attach = Attach {
         node: section.read_bool_or_false("node"),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use http_client::auth::aws::Account;
-use http_client::xml::elements_at;
+use http_client::xml::xml_elements_at_path;
 use serde_json::Value;
 
 use super::Session;
@@ -36,7 +36,7 @@ impl Ec2 {
             tracing::debug!(%error, "failed to list availability zones");
             Value::Null
         });
-        let zones: BTreeMap<String, String> = elements_at(&zones, "/availabilityZoneInfo/item")
+        let zones: BTreeMap<String, String> = xml_elements_at_path(&zones, "/availabilityZoneInfo/item")
             .iter()
             .map(|zone| (json_scalar_to_string(&zone["zoneName"]), json_scalar_to_string(&zone["zoneId"])))
             .collect();
@@ -56,9 +56,9 @@ impl Ec2 {
             fields.extend(filters.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             fields.extend((!next_token.is_empty()).then_some(("NextToken", next_token.as_str())));
             let page = session.post_form(&fields).await?;
-            for reservation in elements_at(&page, "/reservationSet/item") {
+            for reservation in xml_elements_at_path(&page, "/reservationSet/item") {
                 let owner = json_scalar_to_string(&reservation["ownerId"]);
-                let instances = elements_at(reservation, "/instancesSet/item").iter();
+                let instances = xml_elements_at_path(reservation, "/instancesSet/item").iter();
                 targets.extend(instances.filter_map(|instance| {
                     self.build_ec2_instance_target(instance, &owner, &session.credentials.region, &zones)
                 }));
@@ -78,7 +78,7 @@ impl Ec2 {
         zones: &BTreeMap<String, String>,
     ) -> Option<TargetGroup> {
         let is_in_vpc = instance.get("vpcId").is_some();
-        let interfaces: Vec<&Value> = elements_at(instance, "/networkInterfaceSet/item")
+        let interfaces: Vec<&Value> = xml_elements_at_path(instance, "/networkInterfaceSet/item")
             .iter()
             .filter(|interface| is_in_vpc && interface.get("subnetId").is_some())
             .collect();
@@ -133,7 +133,7 @@ impl Ec2 {
                 .set("subnet_id", join_with_enclosing_separators(&subnets, ","));
         }
 
-        for tag in elements_at(instance, "/tagSet/item") {
+        for tag in xml_elements_at_path(instance, "/tagSet/item") {
             labels.set_label_with_sanitized_name(
                 "tag_",
                 &json_scalar_to_string(&tag["key"]),
@@ -149,7 +149,7 @@ fn ipv6_addresses(interfaces: &[&Value]) -> (Vec<String>, Vec<String>) {
     let mut primary = Vec::new();
     let mut all = Vec::new();
     for interface in interfaces {
-        for address in elements_at(interface, "/ipv6AddressesSet/item") {
+        for address in xml_elements_at_path(interface, "/ipv6AddressesSet/item") {
             let ip = json_scalar_to_string(&address["ipv6Address"]);
             all.push(ip.clone());
             let device = json_scalar_to_string(&interface["attachment"]["deviceIndex"]).parse::<usize>();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
 
 /// The settings of one `lightsail_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,7 +58,7 @@ impl Lightsail {
             ],
         );
 
-        let ipv6 = json_strings(&instance["ipv6Addresses"]);
+        let ipv6 = json_array_to_strings(&instance["ipv6Addresses"]);
         if !ipv6.is_empty() {
             labels.set("ipv6_addresses", join_with_enclosing_separators(&ipv6, ","));
         }
@@ -76,14 +76,14 @@ impl Lightsail {
 #[cfg(test)]
 mod tests {
     use http_client::Secret;
-    use http_client::test_server::{Server, ok_response};
+    use http_client::test_server::{Server, http_200_response};
 
     use super::*;
     use crate::refresh::Kind;
     use crate::refresh::tests::discover_and_format_targets;
 
     #[tokio::test]
-    async fn instances_are_discovered_across_pages() {
+    async fn lightsail_instances_are_discovered_across_response_pages() {
         let server = Server::start(|request| {
             assert_eq!(request.header("x-amz-target"), "Lightsail_20161128.GetInstances");
             let first = r#"{"instances": [{"name": "a", "privateIpAddress": "10.0.0.1", "publicIpAddress": "192.0.2.1",
@@ -91,7 +91,7 @@ mod tests {
                 "state": {"code": 16, "name": "running"}, "ipv6Addresses": ["2001:db8::1"],
                 "tags": [{"key": "k-1", "value": "v"}, {"key": "alone"}]}], "nextPageToken": "2"}"#;
             let second = r#"{"instances": [{"name": "b", "privateIpAddress": "10.0.0.2"}, {"name": "c"}]}"#;
-            ok_response("application/x-amz-json-1.1", if request.body == b"{}" { first } else { second })
+            http_200_response("application/x-amz-json-1.1", if request.body == b"{}" { first } else { second })
         })
         .await;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use http_client::test_server::{Server, ok_response};
+use http_client::test_server::{Server, http_200_response};
 use parking_lot::Mutex;
 
 use super::*;
@@ -13,7 +13,7 @@ use crate::refresh::tests::discover_and_format_targets;
 const COMPUTE_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute";
 const NIC_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Network/networkInterfaces";
 
-fn machine_json(name: &str, interface: &str) -> String {
+fn azure_virtual_machine_json(name: &str, interface: &str) -> String {
     format!(
         r#"{{"id": "{COMPUTE_PATH}/virtualMachines/{name}", "name": "{name}", "location": "west", "tags": {{"team-a": "t"}},
             "properties": {{"hardwareProfile": {{"vmSize": "B1"}}, "osProfile": {{"computerName": "c"}},
@@ -32,7 +32,7 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
     let server = Server::start(move |request| {
         let (path, query) = request.uri.split_once('?').unwrap_or((&request.uri, ""));
         if path.starts_with(NIC_PATH) && is_throttled.swap(false, Ordering::SeqCst) {
-            let mut throttled = ok_response("application/json", "");
+            let mut throttled = http_200_response("application/json", "");
             *throttled.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
             return throttled;
         }
@@ -49,15 +49,15 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
             // The next-page link names the same server in upper case, which must count as the same
             // origin.
             let next = format!("{}{subscription}/virtualMachines?page=2", url.lock().to_uppercase());
-            format!(r#"{{"value": [{}], "nextLink": "{next}"}}"#, machine_json("a", &format!("{NIC_PATH}/a")))
+            format!(r#"{{"value": [{}], "nextLink": "{next}"}}"#, azure_virtual_machine_json("a", &format!("{NIC_PATH}/a")))
         } else if path == format!("{subscription}/virtualMachines") {
-            let gone = machine_json("gone", &format!("{NIC_PATH}/gone"));
-            let stopped = machine_json("stopped", &format!("{NIC_PATH}/stopped"));
+            let gone = azure_virtual_machine_json("gone", &format!("{NIC_PATH}/gone"));
+            let stopped = azure_virtual_machine_json("stopped", &format!("{NIC_PATH}/stopped"));
             format!(r#"{{"value": [{gone}, {stopped}]}}"#)
         } else if path == format!("{subscription}/virtualMachineScaleSets") {
             format!(r#"{{"value": [{{"id": "{COMPUTE_PATH}/virtualMachineScaleSets/set", "name": "set"}}]}}"#)
         } else if path == format!("{COMPUTE_PATH}/virtualMachineScaleSets/set/virtualMachines") {
-            format!(r#"{{"value": [{}]}}"#, machine_json("set_0", &format!("{NIC_PATH}/b")))
+            format!(r#"{{"value": [{}]}}"#, azure_virtual_machine_json("set_0", &format!("{NIC_PATH}/b")))
         } else if path == format!("{NIC_PATH}/a") {
             nic(r#""primary": true, "#, "10.0.0.1")
         } else if path == format!("{NIC_PATH}/b") {
@@ -67,11 +67,11 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
         } else if path.ends_with("token") {
             r#"{"access_token": "tok", "expires_in": "3599"}"#.to_owned()
         } else {
-            let mut missing = ok_response("application/json", "");
+            let mut missing = http_200_response("application/json", "");
             *missing.status_mut() = http::StatusCode::NOT_FOUND;
             return missing;
         };
-        ok_response("application/json", body)
+        http_200_response("application/json", body)
     })
     .await;
 
@@ -116,7 +116,7 @@ async fn machines_are_discovered_across_pages_despite_throttling() {
 }
 
 #[tokio::test]
-async fn each_authentication_method_obtains_a_token() {
+async fn each_azure_authentication_method_obtains_a_token() {
     let server = start_mock_azure(false).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");

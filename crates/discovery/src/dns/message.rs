@@ -107,7 +107,7 @@ pub(crate) fn encode_dns_query(
 }
 
 /// Decodes the response to `query`. Returns `None` if `bytes` is not a response to that query.
-pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsResponse>, String> {
+pub(crate) fn decode_dns_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsResponse>, String> {
     let mut reader = Reader { bytes, position: 0 };
     let id = reader.read_u16()?;
     let flags = reader.read_u16()?;

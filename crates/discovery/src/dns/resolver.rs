@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::message::{
-    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_response, encode_dns_query,
+    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_dns_response, encode_dns_query,
 };
 
 /// The NXDOMAIN response code: the name does not exist.
@@ -139,7 +139,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
     loop {
         let len = socket.recv(&mut buffer).await.map_err(to_message)?;
         // Ignore malformed responses and responses to other or earlier queries.
-        match decode_response(&buffer[..len], &query) {
+        match decode_dns_response(&buffer[..len], &query) {
             Ok(Some(reply)) if reply.truncated => break,
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) | Err(_) => {}
@@ -152,5 +152,5 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
     stream.write_all(&[&len.to_be_bytes(), query.as_slice()].concat()).await.map_err(to_message)?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(to_message)?)];
     stream.read_exact(&mut bytes).await.map_err(to_message)?;
-    decode_response(&bytes, &query)?.ok_or_else(|| "the response does not match the query".to_owned())
+    decode_dns_response(&bytes, &query)?.ok_or_else(|| "the response does not match the query".to_owned())
 }

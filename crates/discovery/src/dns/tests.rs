@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::message::{decode_response, encode_dns_query};
+use super::message::{decode_dns_response, encode_dns_query};
 use super::*;
-use crate::meta_labels::format_groups;
+use crate::meta_labels::format_target_groups;
 
 /// The type and the data of a DNS record. Names in the data are not compressed.
 type RecordData = (u16, Vec<u8>);
@@ -29,7 +29,7 @@ fn srv_record(port: u16, target: &str) -> RecordData {
 
 /// Encodes a response to `query`. The name of each record is a compression pointer to the queried
 /// name.
-fn encode_response(query: &[u8], flags: u16, records: &[RecordData]) -> Vec<u8> {
+fn encode_dns_response(query: &[u8], flags: u16, records: &[RecordData]) -> Vec<u8> {
     let question_end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap() + 5;
     let mut out = query[..2].to_vec();
     for field in [0x8000 | flags, 1, records.len() as u16, 0, 0] {
@@ -51,25 +51,25 @@ fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
     let label = &query[13..13 + usize::from(query[12])];
     let is_qualified = query.windows(4).any(|part| part == b"\x03org");
     match label {
-        b"web" if is_qualified => encode_response(
+        b"web" if is_qualified => encode_dns_response(
             query,
             0,
             &[(5, encode_dns_name("x.org")), (1, vec![10, 0, 0, 1]), (1, vec![10, 0, 0, 2])],
         ),
-        b"six" => encode_response(query, 0, &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())]),
-        b"_srv" => encode_response(query, 0, &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")]),
+        b"six" => encode_dns_response(query, 0, &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())]),
+        b"_srv" => encode_dns_response(query, 0, &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")]),
         b"mail" => {
-            encode_response(query, 0, &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())])
+            encode_dns_response(query, 0, &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())])
         }
-        b"zone" => encode_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
-        b"large" if !is_tcp => encode_response(query, 0x0200, &[]),
-        b"large" => encode_response(query, 0, &vec![(1, vec![10, 0, 0, 9]); 2000]),
-        b"broken" => encode_response(query, 2, &[]),
-        _ => encode_response(query, 3, &[]),
+        b"zone" => encode_dns_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
+        b"large" if !is_tcp => encode_dns_response(query, 0x0200, &[]),
+        b"large" => encode_dns_response(query, 0, &vec![(1, vec![10, 0, 0, 9]); 2000]),
+        b"broken" => encode_dns_response(query, 2, &[]),
+        _ => encode_dns_response(query, 3, &[]),
     }
 }
 
-async fn start_mock_server() -> SocketAddr {
+async fn start_mock_dns_server() -> SocketAddr {
     let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = tcp.local_addr().unwrap();
     let udp = UdpSocket::bind(address).await.unwrap();
@@ -97,40 +97,40 @@ async fn start_mock_server() -> SocketAddr {
     address
 }
 
-async fn assert_targets(kind: RecordType, names: &[&str], want: &str) {
+async fn assert_dns_discovery_targets(kind: RecordType, names: &[&str], want: &str) {
     let mut resolver = Resolver::parse("search none.org x.org\noptions ndots:2 timeout:20");
-    resolver.servers = vec![start_mock_server().await];
+    resolver.servers = vec![start_mock_dns_server().await];
     let dns = Dns { names: names.iter().map(|name| (*name).to_owned()).collect(), kind, port: 9100 };
     let results = dns.resolve_dns_names_to_targets(&resolver).await;
     let text = results
         .into_iter()
-        .map(|(_, outcome)| outcome.map_or_else(|e| format!("{e}\n"), |found| format_groups(&found)));
+        .map(|(_, outcome)| outcome.map_or_else(|e| format!("{e}\n"), |found| format_target_groups(&found)));
     assert_eq!(text.collect::<String>(), want);
 }
 
 #[tokio::test]
 async fn dns_records_of_each_type_become_targets() {
-    assert_targets(RecordType::A, &["web"], "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n").await;
-    assert_targets(RecordType::Aaaa, &["six."], "[fd00::1]:9100 dns_name=six.\n").await;
-    assert_targets(RecordType::Mx, &["mail"], "mx.x.org:9100 dns_mx_record_target=mx.x.org. dns_name=mail\n")
+    assert_dns_discovery_targets(RecordType::A, &["web"], "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n").await;
+    assert_dns_discovery_targets(RecordType::Aaaa, &["six."], "[fd00::1]:9100 dns_name=six.\n").await;
+    assert_dns_discovery_targets(RecordType::Mx, &["mail"], "mx.x.org:9100 dns_mx_record_target=mx.x.org. dns_name=mail\n")
         .await;
-    assert_targets(RecordType::Ns, &["zone"], "ns.x.org:9100 dns_name=zone dns_ns_record_target=ns.x.org.\n")
+    assert_dns_discovery_targets(RecordType::Ns, &["zone"], "ns.x.org:9100 dns_name=zone dns_ns_record_target=ns.x.org.\n")
         .await;
-    assert_targets(
+    assert_dns_discovery_targets(
         RecordType::Srv,
         &["_srv._tcp.x.org"],
         "a.x.org:8080 dns_name=_srv._tcp.x.org dns_srv_record_port=8080 dns_srv_record_target=a.x.org.\n\
          b.x.org:81 dns_name=_srv._tcp.x.org dns_srv_record_port=81 dns_srv_record_target=b.x.org.\n",
     )
     .await;
-    assert_targets(RecordType::A, &["large"], &"10.0.0.9:9100 dns_name=large\n".repeat(2000)).await;
+    assert_dns_discovery_targets(RecordType::A, &["large"], &"10.0.0.9:9100 dns_name=large\n".repeat(2000)).await;
 }
 
 #[tokio::test]
-async fn nxdomain_yields_no_targets_and_a_server_failure_is_an_error() {
-    assert_targets(RecordType::A, &["gone"], "").await;
+async fn dns_nxdomain_yields_no_targets_and_servfail_is_an_error() {
+    assert_dns_discovery_targets(RecordType::A, &["gone"], "").await;
     let resolver =
-        Resolver { servers: vec![start_mock_server().await], ..Resolver::parse("options timeout:20") };
+        Resolver { servers: vec![start_mock_dns_server().await], ..Resolver::parse("options timeout:20") };
     let dns = Dns { names: vec!["broken".into()], kind: RecordType::A, port: 1 };
     let error = dns.resolve_dns_names_to_targets(&resolver).await.remove(0).1.unwrap_err().to_string();
     assert!(error.starts_with("could not resolve \"broken\"") && error.contains("code 2"), "{error}");
@@ -147,15 +147,15 @@ fn resolv_conf_is_parsed() {
 }
 
 #[test]
-fn malformed_responses_do_not_panic() {
+fn malformed_dns_responses_do_not_panic() {
     let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
     assert!(encode_dns_query(7, "a..b", RecordType::A, true).is_err());
     assert!(encode_dns_query(7, &"a.".repeat(200), RecordType::A, true).is_err());
 
-    let good = encode_response(&query, 0, &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])]);
-    assert_eq!(decode_response(&good, &query).unwrap().unwrap().records.len(), 2);
+    let good = encode_dns_response(&query, 0, &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])]);
+    assert_eq!(decode_dns_response(&good, &query).unwrap().unwrap().records.len(), 2);
     for len in 0..good.len() {
-        assert!(decode_response(&good[..len], &query).is_err(), "cut at {len}");
+        assert!(decode_dns_response(&good[..len], &query).is_err(), "cut at {len}");
     }
 
     for position in 0..good.len() {
@@ -163,15 +163,15 @@ fn malformed_responses_do_not_panic() {
             let mut bad = good.clone();
             bad[position] = value;
             // Decoding may succeed or fail, but must not panic.
-            let _ = decode_response(&bad, &query);
+            let _ = decode_dns_response(&bad, &query);
         }
     }
 
     // A name whose compression pointer points to itself is rejected.
-    let mut looping = encode_response(&query, 0, &[(2, vec![0xc0, 0])]);
+    let mut looping = encode_dns_response(&query, 0, &[(2, vec![0xc0, 0])]);
     let position = looping.len() - 2;
     looping[position + 1] = position as u8;
-    assert!(decode_response(&looping, &query).unwrap_err().contains("later"));
+    assert!(decode_dns_response(&looping, &query).unwrap_err().contains("later"));
 }
 
 #[test]

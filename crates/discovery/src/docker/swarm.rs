@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{fetch_docker_objects, fetch_network_labels};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 use crate::refresh::Filter;
 
 const PREFIX: &str = "__meta_dockerswarm_";
@@ -205,7 +205,7 @@ impl DockerSwarm {
             if let Some(network) = networks.get(&json_scalar_to_string(&attachment["Network"]["ID"])) {
                 common.merge_labels_from(network);
             }
-            for address in json_strings(&attachment["Addresses"]) {
+            for address in json_array_to_strings(&attachment["Addresses"]) {
                 let ip = ip_of_cidr(&Value::String(address));
                 let count_before = targets.len();
                 for port in filter_tcp_ports(&service["Endpoint"]["Ports"]) {

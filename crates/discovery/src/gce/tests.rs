@@ -4,7 +4,7 @@ use aws_lc_rs::encoding::{AsDer as _, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_client::test_server::{Server, ok_response};
+use http_client::test_server::{Server, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -35,7 +35,7 @@ async fn start_mock_google() -> Server {
             "/token" => r#"{"access_token": "of-file", "expires_in": 3599}"#,
             _ => "{}",
         };
-        ok_response("application/json", body)
+        http_200_response("application/json", body)
     })
     .await
 }
@@ -50,7 +50,7 @@ fn gce_config(server: &Server, variables: &[(&str, &str)]) -> Gce {
 }
 
 #[tokio::test]
-async fn instances_are_discovered_across_pages() {
+async fn gce_instances_are_discovered_across_result_pages() {
     let server = start_mock_google().await;
     let variables = [("HOME", "/nonexistent")];
     let gce = Gce { filter: "name = a".into(), ..gce_config(&server, &variables) };
@@ -70,7 +70,7 @@ async fn instances_are_discovered_across_pages() {
 }
 
 #[tokio::test]
-async fn credentials_are_read_from_a_file() {
+async fn gce_discovery_reads_google_credentials_from_a_file() {
     let server = start_mock_google().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key.json");
@@ -117,6 +117,6 @@ async fn credentials_are_read_from_a_file() {
 }
 
 #[test]
-fn the_default_server_is_the_compute_api() {
+fn gce_discovery_defaults_to_the_google_compute_api_url() {
     assert_eq!(Gce::new("p".into(), "z".into(), &|_| None).server, "https://compute.googleapis.com");
 }

@@ -3,9 +3,9 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
 
-use super::{fetch_all_pages, set_comma_separated_label};
+use super::{fetch_paginated_api_items, set_comma_separated_label};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, json_array_to_strings};
 
 /// The base URL of the DigitalOcean API.
 pub const SERVER: &str = "https://api.digitalocean.com";
@@ -39,7 +39,7 @@ impl DigitalOcean {
         };
         let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
         let items =
-            fetch_all_pages(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
+            fetch_paginated_api_items(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
         Ok(match self.role {
             Role::Droplets => items.iter().filter_map(|droplet| self.build_droplet_target(droplet)).collect(),
             Role::Databases => {
@@ -108,7 +108,7 @@ impl DigitalOcean {
             .set("db_host", &*public)
             .set("db_private_host", &*private);
 
-        for tag in json_strings(&database["tags"]) {
+        for tag in json_array_to_strings(&database["tags"]) {
             labels.set(&format!("db_tag_{tag}"), "true");
         }
         Some(labels.into_target_group(join_host_port(host, self.port), "DigitalOcean Databases"))

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string};
+use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string};
 use serde_json::Value;
 
-use super::fetch_all_pages;
+use super::fetch_paginated_api_items;
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
@@ -55,7 +55,7 @@ impl Hetzner {
         }
 
         let selector = [("label_selector", &*self.label_selector)];
-        let selector = encode_query(selector.into_iter().filter(|(_, value)| !value.is_empty()));
+        let selector = encode_url_query_string(selector.into_iter().filter(|(_, value)| !value.is_empty()));
         let separator = if selector.is_empty() { "" } else { "&" };
         let servers = self.list_all_pages(api, "servers", &format!("{selector}{separator}")).await?;
         let networks = self.list_all_pages(api, "networks", "").await?;
@@ -68,7 +68,7 @@ impl Hetzner {
 
     async fn list_all_pages(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
         let url = format!("{}/{name}?{filter}per_page=50&page=", self.server);
-        fetch_all_pages(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
+        fetch_paginated_api_items(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
     }
 
     fn build_cloud_target(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
@@ -166,7 +166,7 @@ mod tests {
     use crate::refresh::Kind;
     use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
-    async fn assert_targets(role: Role, label_selector: &str, want: &str) {
+    async fn assert_discovered_hetzner_targets(role: Role, label_selector: &str, want: &str) {
         let server = start_mock_service(&[
             (
                 "/servers?label_selector=a%3Db&per_page=50&page=1",
@@ -197,8 +197,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cloud_and_dedicated_servers_are_discovered() {
-        assert_targets(
+    async fn hetzner_cloud_and_dedicated_servers_are_discovered() {
+        assert_discovered_hetzner_targets(
             Role::Cloud,
             "a=b",
             "192.0.2.1:80 hcloud_cpu_cores=2 hcloud_cpu_type=shared hcloud_datacenter_location=fsn1 \
@@ -211,7 +211,7 @@ mod tests {
              role=hcloud server_id=2\n",
         )
         .await;
-        assert_targets(
+        assert_discovered_hetzner_targets(
             Role::Robot,
             "",
             "192.0.2.9:80 datacenter=fsn1-dc1 public_ipv4=192.0.2.9 public_ipv6_network=2001:db8::/64 robot_cancelled=false \

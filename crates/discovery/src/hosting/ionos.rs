@@ -7,7 +7,7 @@ use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
 
 /// The base URL of the IONOS API.
 pub const SERVER: &str = "https://api.ionos.com";
@@ -41,7 +41,7 @@ impl Ionos {
         let mut ips_by_nic = BTreeMap::<String, Vec<String>>::new();
         for interface in machine["entities"]["nics"]["items"].as_array().into_iter().flatten() {
             let name = interface["properties"]["name"].as_str().unwrap_or("unnamed");
-            let nic_ips = json_strings(&interface["properties"]["ips"]);
+            let nic_ips = json_array_to_strings(&interface["properties"]["ips"]);
             all_ips.splice(0..0, nic_ips.iter().cloned());
             ips_by_nic.entry(name.to_owned()).or_default().splice(0..0, nic_ips);
         }
@@ -85,7 +85,7 @@ mod tests {
     use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
-    async fn servers_are_discovered_with_their_network_interfaces() {
+    async fn ionos_servers_are_discovered_with_their_network_interfaces() {
         let server = start_mock_service(&[(
             "/cloudapi/v6/datacenters/dc/servers?depth=3",
             r#"{"id": "dc/servers", "items": [

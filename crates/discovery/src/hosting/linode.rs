@@ -3,9 +3,9 @@
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use serde_json::{Value, json};
 
-use super::take_page_items;
+use super::take_items_from_response_page;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_strings};
+use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
 
 /// The base URL of the Linode API.
 pub const SERVER: &str = "https://api.linode.com";
@@ -41,7 +41,7 @@ impl Linode {
                 request = request.with_header("x-filter", &json!({"region": self.region}).to_string())?;
             }
             let mut page: Value = api.send_for_json(request).await?;
-            items.extend(take_page_items(&mut page, "data"));
+            items.extend(take_items_from_response_page(&mut page, "data"));
             if page["pages"].as_u64().unwrap_or(1) <= number {
                 break;
             }
@@ -64,7 +64,7 @@ impl Linode {
         let mut public = String::new();
         let mut private = String::new();
         let mut extra_ips = Vec::new();
-        for ip in json_strings(&machine["ipv4"]) {
+        for ip in json_array_to_strings(&machine["ipv4"]) {
             let Some(entry) = find_address(&ip) else { continue };
             let is_public = entry["public"] == true;
             let first = if is_public { &mut public } else { &mut private };
@@ -119,7 +119,7 @@ impl Linode {
         labels.set("backups", if machine["backups"]["enabled"] == true { "enabled" } else { "disabled" });
 
         for (name, list) in
-            [("tags", json_strings(&machine["tags"])), ("extra_ips", extra_ips), ("ipv6_ranges", routed)]
+            [("tags", json_array_to_strings(&machine["tags"])), ("extra_ips", extra_ips), ("ipv6_ranges", routed)]
         {
             if !list.is_empty() {
                 labels.set(name, join_with_enclosing_separators(&list, &self.tag_separator));
@@ -136,7 +136,7 @@ mod tests {
     use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
-    async fn instances_are_discovered_with_their_addresses() {
+    async fn linode_instances_are_discovered_with_their_addresses() {
         let server = start_mock_service(&[
             (
                 "/v4/linode/instances?page=1&page_size=500",

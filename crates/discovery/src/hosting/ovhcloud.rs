@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, json_strings};
+use crate::meta_labels::{MetaLabels, json_array_to_strings};
 
 /// Returns the API URL for a configured endpoint, which is a well-known name or a URL.
 pub fn resolve_endpoint(name: &str) -> Option<String> {
@@ -68,7 +68,7 @@ impl OvhCloud {
             let path = format!("{path}/{}", percent_encode(&name));
             let machine: Value = self.send_signed_get(api, time, &path).await?;
             let addresses: Value = self.send_signed_get(api, time, &format!("{path}/ips")).await?;
-            targets.extend(self.build_target(&machine, &json_strings(&addresses)));
+            targets.extend(self.build_target(&machine, &json_array_to_strings(&addresses)));
         }
         Ok(targets)
     }
@@ -132,7 +132,7 @@ impl OvhCloud {
                 // Format the list of data centres as Go prints a slice: `[a b]`.
                 labels.set(
                     "datacenter",
-                    format!("[{}]", json_strings(&machine["model"]["datacenter"]).join(" ")),
+                    format!("[{}]", json_array_to_strings(&machine["model"]["datacenter"]).join(" ")),
                 );
                 "ovhcloud_vps"
             }
@@ -172,7 +172,7 @@ mod tests {
     use crate::refresh::Kind;
     use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
-    async fn assert_targets(service_kind: Service, want: &str) {
+    async fn assert_discovered_ovhcloud_targets(service_kind: Service, want: &str) {
         let server = start_mock_service(&[
             ("/auth/time", "1700000000"),
             ("/vps", r#"["v 1", "bare"]"#),
@@ -211,8 +211,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn virtual_and_dedicated_servers_are_discovered() {
-        assert_targets(
+    async fn ovhcloud_virtual_and_dedicated_servers_are_discovered() {
+        assert_discovered_ovhcloud_targets(
             Service::Vps,
             "192.0.2.1 vps_cluster=c vps_datacenter=[a b] vps_disk=40 vps_display_name=d vps_ipv4=192.0.2.1 vps_ipv6=2001:db8::1 \
              vps_maximum_additional_ip=16 vps_memory=2048 vps_memory_limit=2048 vps_model_name=m vps_model_vcore=1 vps_name=v 1 \
@@ -220,7 +220,7 @@ mod tests {
              instance=v 1\n",
         )
         .await;
-        assert_targets(
+        assert_discovered_ovhcloud_targets(
             Service::DedicatedServer,
             "192.0.2.2 dedicated_server_commercial_range=adv dedicated_server_datacenter=gra2 dedicated_server_ipv4=192.0.2.2 \
              dedicated_server_link_speed=1000 dedicated_server_name=ns1 dedicated_server_no_intervention=false \

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
+use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{fetch_all_pages, set_comma_separated_label};
+use super::{fetch_paginated_api_items, set_comma_separated_label};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
 
@@ -44,7 +44,7 @@ pub struct Scaleway {
 impl Scaleway {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let tags = self.tags_filter.join(",");
-        let filter = encode_query(
+        let filter = encode_url_query_string(
             [("name", &*self.name_filter), ("tags", &*tags)].into_iter().filter(|param| !param.1.is_empty()),
         );
 
@@ -80,7 +80,7 @@ impl Scaleway {
             "{}/{service}/v1/zones/{zone}/{name}?{filter}{separator}{size_param}={PAGE_SIZE}&page=",
             self.server
         );
-        fetch_all_pages(api, &url, name, |_, count| count == PAGE_SIZE).await
+        fetch_paginated_api_items(api, &url, name, |_, count| count == PAGE_SIZE).await
     }
 
     /// Returns the region of the configured zone, such as `fr-par` for `fr-par-1`.
@@ -108,13 +108,13 @@ impl Scaleway {
         let mut addresses = BTreeMap::new();
         for batch in ids.chunks(50) {
             let params = batch.iter().map(|id| ("resource_ids", id.as_str()));
-            let params = encode_query(params.chain([("resource_types", "instance_private_nic")]));
+            let params = encode_url_query_string(params.chain([("resource_types", "instance_private_nic")]));
             let url = format!(
                 "{}/ipam/v1/regions/{}/ips?{params}&page_size={PAGE_SIZE}&page=",
                 self.server,
                 self.region_of_zone()
             );
-            for ip in fetch_all_pages(api, &url, "ips", |_, count| count == PAGE_SIZE).await? {
+            for ip in fetch_paginated_api_items(api, &url, "ips", |_, count| count == PAGE_SIZE).await? {
                 if ip["is_ipv6"] != true {
                     let address = json_scalar_to_string(&ip["address"]);
                     let address = address.split('/').next().unwrap_or_default();
@@ -264,7 +264,7 @@ mod tests {
         ),
     ];
 
-    async fn assert_targets(role: Role, want: &str) {
+    async fn assert_discovered_scaleway_targets(role: Role, want: &str) {
         let server = start_mock_service(PAGES).await;
         let scaleway = Scaleway {
             server: server.url(""),
@@ -282,7 +282,7 @@ mod tests {
 
     #[tokio::test]
     async fn instances_and_baremetal_servers_are_discovered() {
-        assert_targets(
+        assert_discovered_scaleway_targets(
             Role::Instance,
             "192.0.2.1:80 instance_boot_type=local instance_hostname=h instance_id=1 instance_image_arch=x86_64 instance_image_id=i \
              instance_image_name=Debian instance_location_cluster_id=1 instance_location_hypervisor_id=2 \
@@ -294,7 +294,7 @@ mod tests {
              10.0.0.2:80 instance_id=2 instance_private_ipv4=10.0.0.2 instance_region=fr-par\n",
         )
         .await;
-        assert_targets(
+        assert_discovered_scaleway_targets(
             Role::Baremetal,
             "192.0.2.9:80 baremetal_id=b baremetal_name=metal baremetal_os_name=Debian baremetal_os_version=13 \
              baremetal_project_id=p baremetal_public_ipv4=192.0.2.9 baremetal_public_ipv6=2001:db8::9 baremetal_status=ready \

@@ -3,7 +3,7 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{set_comma_separated_label, take_page_items};
+use super::{set_comma_separated_label, take_items_from_response_page};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
@@ -32,7 +32,7 @@ impl Vultr {
             let mut page: Value =
                 api.get_json(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
             targets.extend(
-                take_page_items(&mut page, "instances")
+                take_items_from_response_page(&mut page, "instances")
                     .iter()
                     .map(|machine| self.build_vultr_instance_target(machine)),
             );
@@ -82,7 +82,7 @@ mod tests {
     use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
-    async fn instances_are_discovered_across_pages() {
+    async fn vultr_instances_are_discovered_across_paginated_responses() {
         let server = start_mock_service(&[
             (
                 "/v2/instances?per_page=100",

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::access::{Access, Server};
-use super::client::{Change, Resource, list_and_watch};
+use super::client::{Change, Resource, list_and_watch_kubernetes_resource};
 use super::objects::Object;
 use crate::SourceHealth;
 use crate::metrics::{EventLabel, Metrics};
@@ -71,8 +71,8 @@ impl ListState {
     }
 
     /// Returns the next state after a Kubernetes list request has failed. Discovery keeps waiting
-    /// after a single failure, because the node that ran discovery before may have had the
-    /// Kubernetes objects.
+    /// for the list after a single failure: giving up would publish an empty target list, which
+    /// would drop the targets that the node that ran discovery before may have found.
     fn state_after_failed_list_request(self, error: &ApiError) -> Self {
         match self {
             Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
@@ -169,7 +169,7 @@ impl Cluster {
                 let namespace = task_resource.namespace.as_deref();
                 tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
-            list_and_watch(&api, &url, &task_resource, |change| task_cache.apply_watch_event_to_cache(change, count_event), on_failure).await;
+            list_and_watch_kubernetes_resource(&api, &url, &task_resource, |change| task_cache.apply_watch_event_to_cache(change, count_event), on_failure).await;
         });
 
         let watched = Arc::new(WatchedObjects { cache, _task: task });
@@ -192,8 +192,8 @@ impl<T: Object> ObjectCache<T> {
                 let mut relisted = Objects::new();
                 for object in listed {
                     let key = kubernetes_object_cache_key(&object);
-                    // Reuse unchanged objects, so that they are stored once even while a reader
-                    // holds the old snapshot.
+                    // Reuse the allocations of unchanged Kubernetes objects, so that they are in
+                    // memory only once even while a reader holds the cache's previous snapshot.
                     let existing = objects.get(&key).filter(|existing| ***existing == object).map(Arc::clone);
                     if existing.is_none() {
                         count_event(if objects.contains_key(&key) { "update" } else { "add" });

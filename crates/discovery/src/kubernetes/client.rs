@@ -145,7 +145,7 @@ enum WatchEnd {
 ///
 /// As in client-go's reflector, a watch resumes from its last version after a disconnect or a 429. After any other error the
 /// objects are listed again, because the error may recur at that version.
-pub(crate) async fn list_and_watch<T: DeserializeOwned>(
+pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
     api: &Api,
     server: &str,
     resource: &Resource,
@@ -155,7 +155,7 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
     let path = format!("{server}{}", resource.path_with_selectors());
     let mut backoff = Backoff::default();
     loop {
-        let mut version = match list_all_pages(api, &path).await {
+        let mut version = match list_kubernetes_objects_paginated(api, &path).await {
             Ok((items, version)) => {
                 on_change(Change::Listed(items));
                 version
@@ -170,7 +170,7 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
         loop {
             let started_at = Instant::now();
             let start_version = version.clone();
-            let ended = watch_changes(api, &path, &mut version, &mut on_change).await;
+            let ended = watch_kubernetes_object_changes(api, &path, &mut version, &mut on_change).await;
             let is_stuck = started_at.elapsed() < MIN_WATCH_DURATION && version == start_version;
 
             let (can_resume, error) = match ended {
@@ -179,7 +179,7 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
                 // An expired resource version (410 Gone) is routine, so list again without
                 // reporting a failure.
                 WatchEnd::Failed(error) if error.status() == Some(410) => (false, None),
-                WatchEnd::Failed(error) => (is_retriable(&error), Some(error)),
+                WatchEnd::Failed(error) => (is_api_server_overloaded_or_restarting(&error), Some(error)),
             };
             if let Some(error) = &error {
                 on_failure(error);
@@ -201,13 +201,13 @@ pub(crate) async fn list_and_watch<T: DeserializeOwned>(
 
 /// Whether `error` means that the API server is overloaded or restarting. The watch is then
 /// resumed, because a new list would only add load.
-fn is_retriable(error: &ApiError) -> bool {
+fn is_api_server_overloaded_or_restarting(error: &ApiError) -> bool {
     matches!(error, ApiError::Failed { reason, .. } if reason.contains("Connection refused"))
         || error.status() == Some(429)
 }
 
 /// Lists all objects page by page. Returns them with the resource version of the list.
-async fn list_all_pages<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(Vec<T>, String), ApiError> {
+async fn list_kubernetes_objects_paginated<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(Vec<T>, String), ApiError> {
     let mut items = Vec::new();
     let mut continue_token = String::new();
     loop {
@@ -234,7 +234,7 @@ async fn list_all_pages<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(V
 }
 
 /// Watches for changes after `version`, and advances `version` with each event.
-async fn watch_changes<T: DeserializeOwned>(
+async fn watch_kubernetes_object_changes<T: DeserializeOwned>(
     api: &Api,
     path: &str,
     version: &mut String,

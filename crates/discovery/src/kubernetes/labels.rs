@@ -62,7 +62,7 @@ impl Views {
                 .iter()
                 .for_each(|endpoints| self.add_endpoints_targets(endpoints, &mut targets)),
             Role::EndpointSlice => {
-                self.slices.iter().for_each(|slice| self.add_slice_targets(slice, &mut targets))
+                self.slices.iter().for_each(|slice| self.add_endpoint_slice_targets(slice, &mut targets))
             }
         }
         targets
@@ -116,15 +116,16 @@ impl Views {
         }
     }
 
-    /// Returns an empty label set that uses the shared name interner.
-    fn empty_meta_labels(&self) -> MetaLabels {
+    /// Returns an empty set of Kubernetes meta labels, whose names are interned in a table shared
+    /// by all targets.
+    fn new_empty_kubernetes_meta_labels(&self) -> MetaLabels {
         MetaLabels::with_interner(PREFIX, &self.interner)
     }
 
     /// Returns the labels common to all targets of a pod, including endpoints that refer to the
     /// pod.
     fn pod_labels(&self, pod: &Pod) -> MetaLabels {
-        let mut labels = self.empty_meta_labels();
+        let mut labels = self.new_empty_kubernetes_meta_labels();
         labels
             .set("pod_ip", &*pod.status.pod_ip)
             .set("pod_ready", pod.status.ready.as_deref().unwrap_or("unknown").to_ascii_lowercase())
@@ -198,7 +199,7 @@ impl Views {
 
     fn add_ingress_targets(&self, ingress: &Ingress, targets: &mut Vec<TargetGroup>) {
         let Metadata { namespace, name, .. } = &ingress.metadata;
-        let mut common = self.empty_meta_labels();
+        let mut common = self.new_empty_kubernetes_meta_labels();
         common.set("namespace", &**namespace).set("ingress_class_name", &*ingress.spec.ingress_class_name);
         add_object_metadata_labels(&mut common, &ingress.metadata, "ingress");
         self.attach_namespace_metadata(&mut common, namespace);
@@ -207,7 +208,7 @@ impl Views {
         for rule in &ingress.spec.rules {
             let mut hosts = ingress.spec.tls.iter().flat_map(|tls| &tls.hosts);
             let scheme =
-                if hosts.any(|pattern| matches_host_pattern(pattern, &rule.host)) { "https" } else { "http" };
+                if hosts.any(|pattern| ingress_tls_pattern_matches_host(pattern, &rule.host)) { "https" } else { "http" };
             let paths = match &rule.http {
                 Some(http) => http.paths.iter().map(|path| &*path.path).collect(),
                 None => vec!["/"],
@@ -224,7 +225,7 @@ impl Views {
     }
 
     fn service_labels(&self, service: &Service) -> MetaLabels {
-        let mut labels = self.empty_meta_labels();
+        let mut labels = self.new_empty_kubernetes_meta_labels();
         labels.set("namespace", &*service.metadata.namespace);
         add_object_metadata_labels(&mut labels, &service.metadata, "service");
         labels
@@ -240,7 +241,7 @@ impl Views {
     /// Adds the labels and annotations of the namespace `name`, if `attach_metadata` requests them.
     fn attach_namespace_metadata(&self, labels: &mut MetaLabels, name: &str) {
         if let Some(namespace) = self.namespaces.get("", name).filter(|_| self.attach.namespace) {
-            add_labels_and_annotations(labels, &namespace.metadata, "namespace");
+            add_kubernetes_label_and_annotation_meta_labels(labels, &namespace.metadata, "namespace");
         }
     }
 }
@@ -248,10 +249,10 @@ impl Views {
 /// Adds a Kubernetes object's name, labels and annotations as meta labels.
 fn add_object_metadata_labels(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
     labels.set(&format!("{role}_name"), &*metadata.name);
-    add_labels_and_annotations(labels, metadata, role);
+    add_kubernetes_label_and_annotation_meta_labels(labels, metadata, role);
 }
 
-fn add_labels_and_annotations(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
+fn add_kubernetes_label_and_annotation_meta_labels(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
     for (kind, Pairs(pairs)) in [("label", &metadata.labels), ("annotation", &metadata.annotations)] {
         for (name, value) in pairs {
             let name = sanitize_label_name(name);
@@ -293,7 +294,7 @@ fn build_node_target(node: &Node) -> Option<TargetGroup> {
 }
 
 /// Whether the TLS host `pattern`, which may begin with `*.`, matches `host`.
-fn matches_host_pattern(pattern: &str, host: &str) -> bool {
+fn ingress_tls_pattern_matches_host(pattern: &str, host: &str) -> bool {
     let first_dot = |text: &str| text.find('.').unwrap_or(text.len());
     let pattern_dot = first_dot(pattern);
     let host_dot = first_dot(host);

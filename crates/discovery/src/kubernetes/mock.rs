@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::StreamBody;
 use http_body_util::combinators::BoxBody;
-use http_client::test_server::{RecordedRequest, Server, TestResponse, ok_response};
+use http_client::test_server::{RecordedRequest, Server, TestResponse, http_200_response};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
@@ -51,7 +51,7 @@ impl MockApiServer {
         let server_state = Arc::clone(&state);
         let server_events = events.clone();
         let server =
-            Server::start(move |request| handle_request(&server_state, &server_events, request)).await;
+            Server::start(move |request| handle_mock_kubernetes_api_request(&server_state, &server_events, request)).await;
         Self { server, state, events }
     }
 
@@ -67,7 +67,7 @@ impl MockApiServer {
             let mut object = object;
             object["metadata"]["resourceVersion"] = json!(state.version.to_string());
             let objects = state.objects.entry(path.to_owned()).or_default();
-            let previous = objects.insert(object_key(&object), object.clone());
+            let previous = objects.insert(namespaced_name_of_kubernetes_object(&object), object.clone());
             let event = if previous.is_some() { "MODIFIED" } else { "ADDED" };
             state.log.push((state.version, path.to_owned(), event, object));
         });
@@ -85,7 +85,7 @@ impl MockApiServer {
 
     /// Expires all versions so far, as an API server does after a few minutes, and closes all
     /// watches.
-    pub(super) fn expire_versions(&self) {
+    pub(super) fn expire_all_resource_versions(&self) {
         self.update_state_and_wake_watches(|state| {
             state.log.clear();
             state.version += 1;
@@ -100,7 +100,7 @@ impl MockApiServer {
     }
 
     /// Rejects every request with `status`. `None` restores normal responses.
-    pub(super) fn reject_all(&self, status: Option<u16>) {
+    pub(super) fn reject_all_requests_with_status(&self, status: Option<u16>) {
         self.update_state_and_wake_watches(|state| state.reject_all_status = status);
     }
 
@@ -124,7 +124,7 @@ impl MockApiServer {
     }
 }
 
-fn object_key(object: &Value) -> String {
+fn namespaced_name_of_kubernetes_object(object: &Value) -> String {
     let part = |name: &str| object["metadata"][name].as_str().unwrap_or("").to_owned();
     format!("{}/{}", part("namespace"), part("name"))
 }
@@ -132,12 +132,12 @@ fn object_key(object: &Value) -> String {
 fn error_response(code: u16, reason: &str) -> TestResponse {
     let status =
         json!({"kind": "Status", "status": "Failure", "reason": reason, "message": reason, "code": code});
-    let mut response = ok_response("application/json", status.to_string());
+    let mut response = http_200_response("application/json", status.to_string());
     *response.status_mut() = StatusCode::from_u16(code).unwrap();
     response
 }
 
-fn handle_request(
+fn handle_mock_kubernetes_api_request(
     state: &Arc<Mutex<State>>,
     events: &watch::Sender<u64>,
     request: &RecordedRequest,
@@ -172,20 +172,20 @@ fn handle_request(
         return error_response(*status, "Rejected");
     }
     if path == "/apis/example.com/v1" {
-        return ok_response("application/json", r#"{"resources": [{"name": "things"}]}"#);
+        return http_200_response("application/json", r#"{"resources": [{"name": "things"}]}"#);
     }
 
     if query.contains_key("watch") {
         let from: u64 = query["resourceVersion"].parse().unwrap();
         if let Some((_, body)) = locked.fixed_watch_response.filter(|(version, _)| *version == from) {
-            return ok_response("application/json", body);
+            return http_200_response("application/json", body);
         }
         let generation = locked.watch_generation;
         if from < locked.oldest_version {
             return error_response(410, "Expired");
         }
         drop(locked);
-        return watch_response(Arc::clone(state), events.subscribe(), (kind, from, generation), is_selected);
+        return stream_kubernetes_watch_events(Arc::clone(state), events.subscribe(), (kind, from, generation), is_selected);
     }
 
     let objects = locked.objects.get(&kind).into_iter().flat_map(BTreeMap::values);
@@ -207,12 +207,12 @@ fn handle_request(
     if end < objects.len() {
         metadata["continue"] = json!(format!("{version}:{end}"));
     }
-    ok_response("application/json", json!({"metadata": metadata, "items": objects[from..end]}).to_string())
+    http_200_response("application/json", json!({"metadata": metadata, "items": objects[from..end]}).to_string())
 }
 
 /// Returns a streaming response with the changes after version `from`. Each batch of changes ends
 /// with a bookmark.
-fn watch_response(
+fn stream_kubernetes_watch_events(
     state: Arc<Mutex<State>>,
     mut events: watch::Receiver<u64>,
     (kind, mut from, generation): (String, u64, u64),
@@ -250,7 +250,7 @@ fn watch_response(
             .poll_recv(context)
             .map(|bytes| bytes.map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes))))
     });
-    let mut response = ok_response("application/json", "").map(|_| BoxBody::new(StreamBody::new(frames)));
+    let mut response = http_200_response("application/json", "").map(|_| BoxBody::new(StreamBody::new(frames)));
     response.headers_mut().remove("content-length");
     response
 }

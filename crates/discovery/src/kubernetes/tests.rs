@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::mock::MockApiServer;
 use super::*;
 use crate::config::Discovery;
-use crate::meta_labels::format_groups;
+use crate::meta_labels::format_target_groups;
 use crate::{Source, Update};
 
 const PODS: &str = "/api/v1/pods";
@@ -43,7 +43,7 @@ impl RunningSource {
         let source = Source::new(&Discovery::Kubernetes(Box::new(config)), context);
         let (sender, updates) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        tokio::spawn(source.run(0, sender, stop.clone()));
+        tokio::spawn(source.run_service_discovery(0, sender, stop.clone()));
         Self { updates, stop, context: context.clone() }
     }
 
@@ -112,7 +112,7 @@ async fn many_pods_are_listed_page_by_page() {
 }
 
 #[tokio::test]
-async fn an_expired_resource_version_causes_a_relist() {
+async fn an_expired_kubernetes_resource_version_causes_a_relist() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
@@ -121,12 +121,12 @@ async fn an_expired_resource_version_causes_a_relist() {
 
     mock.delete_object(PODS, "a/one");
     mock.put_object(PODS, pod_json("a", "three", "10.0.0.3"));
-    mock.expire_versions();
+    mock.expire_all_resource_versions();
     running.wait_for_targets("10.0.0.3:80 10.0.0.2:80").await;
 }
 
 #[tokio::test]
-async fn targets_are_kept_during_failures_and_the_watch_resumes() {
+async fn targets_are_kept_during_kubernetes_api_failures_and_the_watch_resumes() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
@@ -137,7 +137,7 @@ async fn targets_are_kept_during_failures_and_the_watch_resumes() {
     running.wait_for_targets("10.0.0.9:80").await;
 
     mock.server.take_requests();
-    mock.reject_all(Some(429));
+    mock.reject_all_requests_with_status(Some(429));
     mock.close_watches();
     let failures = running.context.metrics.kubernetes_failures.clone();
     while failures.get() == 0 {
@@ -145,7 +145,7 @@ async fn targets_are_kept_during_failures_and_the_watch_resumes() {
     }
     assert!(running.updates.try_recv().is_err(), "no update is sent");
 
-    mock.reject_all(None);
+    mock.reject_all_requests_with_status(None);
     mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
     running.wait_for_targets("10.0.0.9:80 10.0.0.2:80").await;
     assert!(
@@ -175,7 +175,7 @@ async fn namespaces_and_selectors_restrict_the_watched_objects() {
 }
 
 #[tokio::test]
-async fn jobs_share_watches_of_the_same_resource() {
+async fn scrape_jobs_share_watches_of_the_same_kubernetes_resource() {
     let mock = MockApiServer::start().await;
     let endpoints = json!({
         "metadata": {"namespace": "a", "name": "web"},
@@ -211,7 +211,7 @@ async fn attached_node_and_namespace_labels_are_kept_current() {
     config.attach = Attach { node: true, namespace: true, ..Attach::default() };
     let mut running = RunningSource::start(config, &Context::for_tests());
     let found = running.wait_for_targets("10.0.0.1:80").await;
-    assert!(format_groups(&found).contains("kubernetes_namespace_label_zone=x"), "{}", format_groups(&found));
+    assert!(format_target_groups(&found).contains("kubernetes_namespace_label_zone=x"), "{}", format_target_groups(&found));
 
     mock.put_object("/api/v1/nodes", named("n1", "south"));
     loop {
@@ -223,7 +223,7 @@ async fn attached_node_and_namespace_labels_are_kept_current() {
 }
 
 #[tokio::test]
-async fn a_failed_watch_causes_a_relist() {
+async fn a_failed_kubernetes_watch_causes_a_relist() {
     let case = async |body: Option<&'static str>| {
         let mock = MockApiServer::start().await;
         mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
@@ -242,7 +242,7 @@ async fn a_failed_watch_causes_a_relist() {
 }
 
 #[tokio::test]
-async fn a_forbidden_namespace_does_not_hide_the_others() {
+async fn a_forbidden_kubernetes_namespace_does_not_hide_targets_of_other_namespaces() {
     let mock = MockApiServer::start().await;
     for (namespace, ip) in [("closed", "10.0.0.1"), ("open", "10.0.0.2")] {
         let subsets = json!([{"addresses": [{"ip": ip}], "ports": [{"port": 80}]}]);
@@ -268,7 +268,7 @@ async fn a_forbidden_namespace_does_not_hide_the_others() {
 }
 
 #[tokio::test]
-async fn no_empty_target_list_is_sent_while_list_requests_fail() {
+async fn no_empty_target_list_is_sent_while_kubernetes_list_requests_fail() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.reject_requests_matching_uri(Some(("/pods", 403)));

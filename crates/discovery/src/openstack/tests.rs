@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use http_client::test_server::{Server, ok_response};
+use http_client::test_server::{Server, http_200_response};
 use parking_lot::Mutex;
 
 use super::*;
@@ -64,7 +64,7 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
             }
         };
 
-        let mut response = ok_response("application/json", body.replace("SERVER", &url.lock()));
+        let mut response = http_200_response("application/json", body.replace("SERVER", &url.lock()));
         response.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
         response
     })
@@ -86,7 +86,7 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
 }
 
 #[tokio::test]
-async fn instances_are_discovered() {
+async fn openstack_instances_are_discovered() {
     assert_role_discovers_targets(
         Role::Instance,
         "10.0.0.1:80 address_pool=private instance_flavor=m1 instance_id=s1 instance_image=i instance_name=a \
@@ -97,7 +97,7 @@ async fn instances_are_discovered() {
 }
 
 #[tokio::test]
-async fn hypervisors_are_discovered() {
+async fn openstack_hypervisors_are_discovered() {
     assert_role_discovers_targets(
         Role::Hypervisor,
         "10.9.0.1:80 hypervisor_host_ip=10.9.0.1 hypervisor_hostname=h hypervisor_id=1 hypervisor_state=up \
@@ -107,7 +107,7 @@ async fn hypervisors_are_discovered() {
 }
 
 #[tokio::test]
-async fn load_balancers_are_discovered() {
+async fn openstack_load_balancers_are_discovered() {
     assert_role_discovers_targets(
         Role::LoadBalancer,
         "10.8.0.1:8088 loadbalancer_floating_ip=192.0.2.1 loadbalancer_id=l1 loadbalancer_name=lb \

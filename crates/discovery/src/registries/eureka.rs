@@ -3,7 +3,7 @@
 
 use http_client::Secret;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
-use http_client::xml::{self, elements_at};
+use http_client::xml::{self, xml_elements_at_path};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
@@ -20,16 +20,16 @@ impl Eureka {
     pub(crate) async fn fetch_eureka_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/apps", self.server.expose().trim_end_matches('/'));
         let page = api.send(Request::get(url).with_accept("application/xml")).await?;
-        let apps = xml::parse(&String::from_utf8_lossy(&page.body));
+        let apps = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body));
         let apps = apps.map_err(|reason| ApiError::from_message(format!("eureka: {reason}")))?;
         let app_targets = |app: &Value| {
             let name = json_scalar_to_string(&app["name"]);
-            elements_at(app, "/instance")
+            xml_elements_at_path(app, "/instance")
                 .iter()
                 .map(move |instance| build_eureka_instance_target(instance, &name))
                 .collect::<Vec<_>>()
         };
-        Ok(elements_at(&apps, "/application").iter().flat_map(app_targets).collect())
+        Ok(xml_elements_at_path(&apps, "/application").iter().flat_map(app_targets).collect())
     }
 }
 

@@ -38,7 +38,7 @@ impl Marathon {
                         .as_array()
                         .into_iter()
                         .flatten()
-                        .flat_map(build_app_targets)
+                        .flat_map(build_marathon_app_targets)
                         .collect());
                 }
                 Err(error) => last_error = error,
@@ -52,7 +52,7 @@ fn json_array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
+fn build_marathon_app_targets(app: &Value) -> Vec<TargetGroup> {
     let mut app_labels = MetaLabels::new("__meta_marathon_");
     app_labels
         .set_labels_from_json_pointers(app, &[("app", "/id"), ("image", "/container/docker/image")])

@@ -3,7 +3,7 @@
 
 use http_client::Secret;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
-use model::number::format_float_g;
+use model::number::format_float_in_go_g_format;
 use serde_json::{Map, Value, json};
 
 use super::super::hosting::set_comma_separated_label;
@@ -75,7 +75,7 @@ fn add_puppet_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, param
 /// Formats the value of a Puppet resource parameter as a label value. Numbers are formatted as in
 /// Go.
 fn format_puppet_parameter(value: &Value) -> String {
-    value.as_f64().map_or_else(|| json_scalar_to_string(value), format_float_g)
+    value.as_f64().map_or_else(|| json_scalar_to_string(value), format_float_in_go_g_format)
 }
 
 #[cfg(test)]

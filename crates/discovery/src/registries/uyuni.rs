@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http_client::Secret;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
-use http_client::xml::{self, elements_at, escape_text};
+use http_client::xml::{self, xml_elements_at_path, escape_xml_text};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
@@ -43,12 +43,12 @@ impl Uyuni {
         let fields = [session.clone(), json!(self.entitlement)];
         let systems =
             self.call_xml_rpc(api, "system.listSystemGroupsForSystemsWithEntitlement", &fields).await?;
-        let systems: BTreeMap<String, Value> = index_by_field(systems, "id");
+        let systems: BTreeMap<String, Value> = index_json_objects_by_field(systems, "id");
         let ids = Value::Array(systems.values().map(|system| system["id"].clone()).collect());
         let endpoints = self
             .call_xml_rpc(api, "system.monitoring.listEndpoints", &[session.clone(), ids.clone()])
             .await?;
-        let networks = index_by_field(
+        let networks = index_json_objects_by_field(
             self.call_xml_rpc(api, "system.getNetworkForSystems", &[session, ids]).await?,
             "system_id",
         );
@@ -100,7 +100,7 @@ impl Uyuni {
         let page = api.send(Request::post(url, "text/xml", body).with_accept("text/xml")).await?;
 
         let call_error = |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
-        let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
+        let response = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
         if let Some(fault) = response.pointer("/fault/value") {
             return Err(call_error(json_scalar_to_string(&decode_xml_rpc_value(fault)["faultString"])));
         }
@@ -111,7 +111,7 @@ impl Uyuni {
 }
 
 /// Indexes a JSON array of objects by their field `key`.
-fn index_by_field(objects: Value, key: &str) -> BTreeMap<String, Value> {
+fn index_json_objects_by_field(objects: Value, key: &str) -> BTreeMap<String, Value> {
     let Value::Array(objects) = objects else { return BTreeMap::new() };
     objects.into_iter().map(|object| (json_scalar_to_string(&object[key]), object)).collect()
 }
@@ -125,7 +125,7 @@ fn encode_xml_rpc_value(value: &Value) -> String {
                 items.iter().map(encode_xml_rpc_value).collect::<String>()
             )
         }
-        other => format!("<string>{}</string>", escape_text(&json_scalar_to_string(other))),
+        other => format!("<string>{}</string>", escape_xml_text(&json_scalar_to_string(other))),
     };
     format!("<value>{inner}</value>")
 }
@@ -137,7 +137,7 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
     };
     match kind.as_str() {
         "struct" => {
-            let members = elements_at(inner, "/member").iter();
+            let members = xml_elements_at_path(inner, "/member").iter();
             Value::Object(
                 members
                     .map(|member| {
@@ -146,7 +146,7 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
                     .collect::<Map<_, _>>(),
             )
         }
-        "array" => Value::Array(elements_at(inner, "/data/value").iter().map(decode_xml_rpc_value).collect()),
+        "array" => Value::Array(xml_elements_at_path(inner, "/data/value").iter().map(decode_xml_rpc_value).collect()),
         "int" | "i4" | "i8" => json_scalar_to_string(inner).parse::<i64>().map_or(Value::Null, Value::from),
         "boolean" => Value::Bool(json_scalar_to_string(inner) == "1"),
         _ => inner.clone(),
@@ -155,7 +155,7 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use http_client::test_server::{Server, ok_response};
+    use http_client::test_server::{Server, http_200_response};
 
     use super::*;
     use crate::refresh::Kind;
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn uyuni_exporters_are_discovered() {
         let server = Server::start(|request| {
-            ok_response("text/xml", mock_uyuni_response(&String::from_utf8_lossy(&request.body)))
+            http_200_response("text/xml", mock_uyuni_response(&String::from_utf8_lossy(&request.body)))
         })
         .await;
         let uyuni = |password: &str| {

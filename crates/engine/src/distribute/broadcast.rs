@@ -1,5 +1,6 @@
-//! Broadcast joins: in `sum(many * on (…) group_left one)`, the side `one` is evaluated first, over all nodes, and sent to
-//! each of them as an input. Groups are then transferred instead of the columns of `many`.
+//! Broadcast joins: in `sum(many * on (…) group_left one)`, the side `one` is evaluated first, over
+//! all nodes, and its result is sent to each of them. The nodes then return aggregated groups
+//! instead of all series of `many`.
 
 use std::sync::Arc;
 
@@ -8,15 +9,15 @@ use promql::ast::{Cardinality, Extended};
 
 use super::partial::PartResult;
 use super::pushdown_table::{PushdownRule, pushdown_rule_for_promql_construct};
-use super::shardable::{is_shardable, reads_no_series};
+use super::shardable::{can_evaluate_expr_per_shard, is_expr_independent_of_series_data};
 use super::text::PartText;
 use super::{Part, PartKind, Partial, Plan};
 use crate::eval::{RemoteResult, RemoteResults};
 use crate::plan::{Kind, Node, Select, TimeShift};
 use crate::{EvalContext, EvalError};
 
-/// The maximum total size in bytes of the join sides that one plan broadcasts. Larger sides are not
-/// broadcast.
+/// The maximum total size in bytes of the join operands that one query plan sends to all nodes.
+/// Larger operands are not broadcast.
 const MAX_INPUT_BYTES: usize = 4 << 20;
 
 /// Returns the "one" side of the join to broadcast, if `node` aggregates a many-to-one join whose
@@ -24,25 +25,26 @@ const MAX_INPUT_BYTES: usize = 4 << 20;
 fn join_operand_to_broadcast(node: &mut Node) -> Option<&mut Node> {
     let Kind::Aggregate(aggregation) = &mut node.kind else { return None };
     if pushdown_rule_for_promql_construct(aggregation.op.as_str()) != PushdownRule::Partial
-        || !aggregation.param.as_ref().is_none_or(reads_no_series)
+        || !aggregation.param.as_ref().is_none_or(is_expr_independent_of_series_data)
     {
         return None;
     }
 
     let Kind::Binary(binary) = &mut aggregation.inner.kind else { return None };
-    // `fill` rules out a broadcast: a series without a match on one node may have a match on
-    // another.
+    // A join with a `fill` modifier cannot be evaluated separately on each node: a series without a
+    // match on one node, which would be filled in, may have a match on another.
     let matching = binary.matching.as_ref().filter(|m| m.fill_left.is_none() && m.fill_right.is_none())?;
     let (many, one) = match matching.cardinality {
         Cardinality::ManyToOne => (&binary.lhs, &mut binary.rhs),
         Cardinality::OneToMany => (&binary.rhs, &mut binary.lhs),
         _ => return None,
     };
-    is_shardable(many).then_some(one)
+    can_evaluate_expr_per_shard(many).then_some(one)
 }
 
-/// Replaces the small side of the join in `node` with a placeholder. Returns the text of the
-/// remaining expression and the removed side, or `None` with `node` unchanged.
+/// Replaces the "one" side of the many-to-one join in `node` with a placeholder, so that it can be
+/// broadcast to all nodes. Returns the text of the remaining expression and the removed side, or
+/// `None` with `node` unchanged.
 pub(super) fn extract_join_operand_to_broadcast(node: &mut Node) -> Option<(PartText, Node)> {
     let side = join_operand_to_broadcast(node)?;
     let matchers = vec![Matcher::equal(METRIC_NAME, "input")];
@@ -63,9 +65,10 @@ pub(super) fn extract_join_operand_to_broadcast(node: &mut Node) -> Option<(Part
     Some((text, removed))
 }
 
-/// Makes `node`, the plan of the pushed-down subexpression `part`, read the small side of its join
-/// from the broadcast `input`. Returns the decoded input.
-pub(super) fn bind_broadcast_join_operand(
+/// Makes `node`, the plan of the pushed-down subexpression `part`, read the "one" side of its
+/// many-to-one join from `input`, the result that was broadcast to all nodes. Returns the decoded
+/// input.
+pub(super) fn attach_broadcast_result_to_join(
     part: &Part,
     input: &[u8],
     node: &mut Node,
@@ -79,8 +82,9 @@ pub(super) fn bind_broadcast_join_operand(
 }
 
 impl Plan {
-    /// Returns the plans of the join sides to broadcast. The result of each must be passed to
-    /// [`Plan::evaluate_broadcast_join_operand`] before the parts are requested.
+    /// Returns the plans of the join operands whose results are broadcast to all nodes. The result
+    /// of each must be passed to [`Plan::evaluate_broadcast_join_operand`] before the pushed-down
+    /// subexpressions are sent to the nodes.
     pub fn broadcast_join_operand_plans(&self) -> impl ExactSizeIterator<Item = &Self> {
         self.inputs.iter().map(|(_, plan)| plan)
     }

@@ -216,7 +216,7 @@ impl Fragment {
 
         let steps = match reader.read_varint()? {
             0 => None,
-            count => Some(read_step_grid(&mut reader, count)?),
+            count => Some(decode_query_start_and_step(&mut reader, count)?),
         };
 
         let mut inputs = Vec::new();
@@ -227,7 +227,7 @@ impl Fragment {
         let n_parts = reader.read_list_len(9)?;
         let mut parts = Vec::with_capacity(n_parts);
         for _ in 0..n_parts {
-            parts.push(read_pushed_down_subexpression(&mut reader)?);
+            parts.push(decode_pushed_down_subexpression(&mut reader)?);
         }
         for (index, input) in inputs {
             let part = usize::try_from(index).ok().and_then(|index| parts.get_mut(index));
@@ -259,7 +259,7 @@ impl Fragment {
 }
 
 /// Reads the start and step of a grid of `count` steps.
-fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
+fn decode_query_start_and_step(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
     let start = reader.read_signed_varint()?;
     let step = reader.read_signed_varint()?;
     let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
@@ -269,7 +269,7 @@ fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failu
     Ok(StepGrid { start, step, count: count as usize })
 }
 
-fn read_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Failure> {
+fn decode_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     let kind = match reader.read_u8()? {
         0 => PartKind::Series,
         1 => PartKind::Columns,
@@ -315,14 +315,14 @@ fn saturating_millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::distribute::{Pushdown, plan_query};
+    use crate::distribute::{Pushdown, plan_distributed_query};
     use proptest::prelude::*;
 
     fn build_test_query_fragment(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
         let plan =
-            plan_query(&expr, StepGrid::for_range_query(0, 600_000, 15_000), &ctx, Pushdown::Everything)
+            plan_distributed_query(&expr, StepGrid::for_range_query(0, 600_000, 15_000), &ctx, Pushdown::Everything)
                 .unwrap();
         Fragment {
             tenant: TenantId::anonymous(),

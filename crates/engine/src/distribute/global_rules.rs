@@ -14,8 +14,8 @@ use super::Partial;
 /// report such start timestamps as unknown.
 const MASK_BASE: i64 = -(1 << 56);
 const MASK_BITS: u64 = 48;
-/// Older samples that lack a region count as a significant gap if they make up at least
-/// `1 / GAP_DIVISOR` of the series' samples.
+/// A region counts as significantly missing from a recorded series if at least `1 / GAP_DIVISOR` of
+/// the series' samples were computed without it, even if the newest was not.
 const GAP_DIVISOR: usize = 20;
 
 /// A set of regions, as a Bloom filter of their names, which stays valid when regions are added or
@@ -24,9 +24,9 @@ const GAP_DIVISOR: usize = 20;
 pub struct RegionMask(u64);
 
 impl RegionMask {
-    /// Returns the three distinct filter bits of a region name, derived from FNV-1a. They are
-    /// persisted, so they must not change.
-    fn bits_for_name(name: &str) -> u64 {
+    /// Returns the three distinct Bloom filter bits of a region name, derived from its FNV-1a hash.
+    /// They are persisted, so they must not change.
+    fn bloom_filter_bits_for_name(name: &str) -> u64 {
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
         });
@@ -36,12 +36,12 @@ impl RegionMask {
 
     /// Creates the mask of the named regions.
     pub fn from_names<'n>(names: impl IntoIterator<Item = &'n String>) -> Self {
-        Self(names.into_iter().fold(0, |mask, name| mask | Self::bits_for_name(name)))
+        Self(names.into_iter().fold(0, |mask, name| mask | Self::bloom_filter_bits_for_name(name)))
     }
 
     /// Returns the region names in `candidates` that the mask contains, with rare false positives.
     pub fn filter_region_names(self, candidates: &[String]) -> impl Iterator<Item = &String> {
-        candidates.iter().filter(move |name| Self::bits_for_name(name) & !self.0 == 0)
+        candidates.iter().filter(move |name| Self::bloom_filter_bits_for_name(name) & !self.0 == 0)
     }
 
     /// Returns the regions that are in either mask.
@@ -73,7 +73,8 @@ pub struct RecordedGaps {
     pub in_all_newest: RegionMask,
     /// The regions missing from the newest sample of at least one series.
     pub in_some_newest: RegionMask,
-    /// The regions missing from a newest sample, or from a significant share of the older samples.
+    /// The regions that were unavailable when a global rule computed the newest sample of a series,
+    /// or a significant share of its older samples.
     pub in_many: RegionMask,
     /// The regions missing from at least one sample.
     pub in_any: RegionMask,
@@ -132,9 +133,9 @@ pub fn merge_samples_from_other_region(series: &mut SeriesData, other: &SeriesDa
 }
 
 impl Partial {
-    /// Merges the regions' copies of each global rule series, which are the raw series without a
+    /// Merges the regions' copies of each series recorded by a global rule, recognised by having no
     /// region label. Must be called on the merged result of all regions. Returns the regions that
-    /// these series lack, or `None` if there are no such series.
+    /// were unavailable when those series were recorded, or `None` if there are no such series.
     pub fn merge_global_rule_series(&mut self) -> Option<RecordedGaps> {
         let mut gaps = Vec::new();
         for raw_series in self.raw_series_mut() {
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     /// Builds a series from (timestamp, value, mask of the missing regions).
-    fn series_with_missing_region_masks(samples: &[(i64, f64, u64)]) -> SeriesData {
+    fn build_series_recorded_with_missing_regions(samples: &[(i64, f64, u64)]) -> SeriesData {
         SeriesData {
             timestamps: samples.iter().map(|sample| sample.0).collect(),
             values: samples.iter().map(|sample| sample.1).collect(),
@@ -173,15 +174,15 @@ mod tests {
     }
 
     #[test]
-    fn the_more_complete_sample_wins_and_the_first_region_breaks_a_tie() {
-        let mut eu = series_with_missing_region_masks(&[
+    fn global_rule_merge_prefers_the_sample_missing_fewer_regions_then_the_first_region() {
+        let mut eu = build_series_recorded_with_missing_regions(&[
             (1, 10.0, 0),
             (2, 1.0, 0b100),
             (3, 2.0, 0b100),
             (4, 3.0, 0b110),
             (5, 4.0, 0b100),
         ]);
-        let us = series_with_missing_region_masks(&[
+        let us = build_series_recorded_with_missing_regions(&[
             (0, 9.0, 0),
             (1, 5.0, 0b100),
             (2, 101.0, 0),

@@ -1,10 +1,10 @@
 //! Distributed query evaluation: runs subexpressions on the nodes that hold their series, and
 //! combines the results.
 //!
-//! [`plan_query()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
-//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`evaluate_pushdowns()`])
+//! [`plan_distributed_query()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
+//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`evaluate_pushed_down_subexpressions()`])
 //! and returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and
-//! [`Plan::evaluate_root`] evaluates the rest over them. If a part cannot be split exactly, its
+//! [`Plan::evaluate_query_from_merged_partials`] evaluates the rest over them. If a part cannot be split exactly, its
 //! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate`]
 //! over all series, wherever they are.
 //!
@@ -28,7 +28,7 @@ pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use global_rules::{RecordedGaps, RegionMask, merge_samples_from_other_region};
 pub use partial::Partial;
 pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
-pub use run::{Delegate, GroupValues, evaluate_pushdowns, evaluate_pushdowns_with_delegate};
+pub use run::{Delegate, GroupValues, evaluate_pushed_down_subexpressions, evaluate_subexpressions_with_external_aggregation};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -134,25 +134,25 @@ pub struct Plan {
 ///
 /// # Errors
 /// The errors of [`crate::evaluate`] that do not depend on the data.
-pub fn plan_query(
+pub fn plan_distributed_query(
     expr: &Expr,
     grid: StepGrid,
     ctx: &EvalContext,
     pushdown: Pushdown,
 ) -> Result<Plan, EvalError> {
-    plan_with_shared_selectors(expr, grid, ctx, pushdown, &|_| false)
+    plan_query_with_series_shared_across_nodes(expr, grid, ctx, pushdown, &|_| false)
 }
 
 /// Returns whether a series that matches a selector may be stored on several nodes or in several
 /// regions.
 pub type SharedSelectors<'a> = &'a dyn Fn(&[Matcher]) -> bool;
 
-/// Plans a distributed query like [`plan_query()`], but transfers raw series for the selectors
+/// Plans a distributed query like [`plan_distributed_query()`], but transfers raw series for the selectors
 /// whose series may be `shared` between nodes or regions.
 ///
 /// # Errors
-/// The same errors as [`plan_query()`].
-pub fn plan_with_shared_selectors(
+/// The same errors as [`plan_distributed_query()`].
+pub fn plan_query_with_series_shared_across_nodes(
     expr: &Expr,
     grid: StepGrid,
     ctx: &EvalContext,
@@ -191,7 +191,7 @@ impl Plan {
     ///
     /// # Errors
     /// The same errors as [`crate::evaluate`]. The partial must not have a [`Partial::error`].
-    pub fn evaluate_root(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
+    pub fn evaluate_query_from_merged_partials(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
         let (value, annotations) = self
             .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_root_expression(node))?;
         Ok(EvalResult { value, annotations })
@@ -234,14 +234,15 @@ impl Plan {
 }
 
 /// Returns the operator of a pushed-down aggregation ([`PartKind::Groups`]).
-fn aggregation_op(node: &Node) -> Result<AggregateOp, Failure> {
+fn aggregation_operator_of_plan_node(node: &Node) -> Result<AggregateOp, Failure> {
     match &node.kind {
         Kind::Aggregate(group) => Ok(group.op),
         _ => Err(Failure::new(model::Code::Invalid, "a part of kind groups is not an aggregation")),
     }
 }
 
-/// Returns an empty list of remote results, for evaluating a query that pushes nothing down.
-pub(crate) fn no_remote_results() -> RemoteResults {
+/// Returns an empty list of results from other nodes, for evaluating a query that pushes no
+/// subexpression down to them.
+pub(crate) fn empty_pushdown_results() -> RemoteResults {
     RefCell::new(Vec::new())
 }

@@ -3,7 +3,7 @@
 //!
 //! Merging is commutative and associative, down to the encoded bytes: the order and grouping of
 //! nodes make no difference. Rounding and everything else that needs the whole result come later
-//! ([`super::Plan::evaluate_root`]).
+//! ([`super::Plan::evaluate_query_from_merged_partials`]).
 //!
 //! | bytes | content |
 //! |---|---|
@@ -23,7 +23,7 @@ use model::{Code, Failure, Labels};
 
 use super::fragment::ENCODING_VERSION;
 use super::source::TransferredSeries;
-use super::{Part, PartKind, aggregation_op};
+use super::{Part, PartKind, aggregation_operator_of_plan_node};
 use crate::EvalError;
 use crate::annotations::Annotations;
 use crate::column::{Charge, Column, Columns, histogram_bytes};
@@ -40,8 +40,8 @@ pub(super) enum PartResult {
     /// Raw series, each with the rank of its node. Of two samples with the same timestamp, the one
     /// with the lower rank wins.
     Series(Vec<(u32, SeriesData)>, Charge),
-    /// Evaluated columns or partial aggregates, which the querying node uses in place of evaluating
-    /// the subexpression itself.
+    /// Evaluated series (one value per step) or partial aggregates, which the querying node uses in
+    /// place of evaluating the subexpression itself.
     Evaluated(RemoteResult),
 }
 
@@ -52,14 +52,14 @@ pub struct Partial {
     error: Option<String>,
     samples: u64,
     peak_bytes: u64,
-    /// The per-step sample counts of the node that computed this partial result. They are sent
-    /// along because a node that serves another node's query counts in its own budget.
+    /// The per-step sample counts of the node that computed this partial result. That node counts
+    /// them in its own query budget, so the querying node learns them only from this field.
     samples_per_step: Vec<(u64, u64)>,
     transferred: (u64, u64),
 }
 
 /// Returns the memory size of a series in bytes.
-pub(super) fn series_bytes(data: &SeriesData) -> u64 {
+pub(super) fn series_memory_bytes(data: &SeriesData) -> u64 {
     let histograms: usize = data.histograms.iter().map(|(_, h)| histogram_bytes(h)).sum();
     (data.labels.as_bytes().len()
         + 16 * data.timestamps.len()
@@ -118,7 +118,7 @@ impl Partial {
             let result = match part.kind {
                 PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
                 PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
-                PartKind::Groups => match part.text.to_plan_node().ok().as_ref().map(aggregation_op) {
+                PartKind::Groups => match part.text.to_plan_node().ok().as_ref().map(aggregation_operator_of_plan_node) {
                     Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(Groups::new(
                         op,
                         part.step_grid.count,
@@ -166,7 +166,8 @@ impl Partial {
         self.peak_bytes
     }
 
-    /// Returns the number of raw series that were decoded, and their encoded size in bytes.
+    /// Returns the number of raw series that were received from other nodes, and their encoded size
+    /// in bytes.
     pub fn transferred_series_and_bytes(&self) -> (u64, u64) {
         self.transferred
     }
@@ -181,8 +182,8 @@ impl Partial {
         }
     }
 
-    /// Calls `merge` to fold each raw series into the one with the same labels and a lower rank,
-    /// instead of interleaving their samples.
+    /// Calls `merge` to fold each raw series into the one with the same labels from a preferred
+    /// node (one with a lower rank), instead of interleaving their samples.
     pub fn merge_duplicate_series(&mut self, merge: fn(&mut SeriesData, SeriesData)) {
         for series in self.raw_series_mut() {
             series.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
@@ -214,7 +215,7 @@ impl Partial {
         }
 
         if self.results.len() != other.results.len() {
-            return Err(mismatched_partial_results_error());
+            return Err(partial_results_of_different_queries_error());
         }
         for ((result, annotations), (incoming, incoming_annotations)) in
             self.results.iter_mut().zip(other.results)
@@ -223,7 +224,7 @@ impl Partial {
             match (result, incoming) {
                 (PartResult::Series(merged, charge), PartResult::Series(mut series, incoming_charge)) => {
                     merged.append(&mut series);
-                    charge.merge(incoming_charge);
+                    charge.absorb_memory_reservation(incoming_charge);
                 }
                 (
                     PartResult::Evaluated(RemoteResult::Columns(merged)),
@@ -236,11 +237,11 @@ impl Partial {
                     PartResult::Evaluated(RemoteResult::Groups(incoming)),
                 ) => {
                     if merged.op != incoming.op || merged.steps != incoming.steps {
-                        return Err(mismatched_partial_results_error());
+                        return Err(partial_results_of_different_queries_error());
                     }
                     merged.merge(incoming)?;
                 }
-                _ => return Err(mismatched_partial_results_error()),
+                _ => return Err(partial_results_of_different_queries_error()),
             }
         }
         Ok(())
@@ -253,7 +254,7 @@ impl Partial {
         parts: &[Part],
     ) -> Result<(RemoteResults, TransferredSeries), EvalError> {
         if self.error.is_some() || self.results.len() != parts.len() {
-            return Err(mismatched_partial_results_error());
+            return Err(partial_results_of_different_queries_error());
         }
 
         let mut transferred = TransferredSeries::default();
@@ -292,7 +293,7 @@ impl Partial {
             match result {
                 PartResult::Series(series, _) => encode_raw_series(series, &mut writer),
                 PartResult::Evaluated(RemoteResult::Columns(columns)) => {
-                    encode_columns(&columns.list, &mut writer)
+                    encode_evaluated_series(&columns.list, &mut writer)
                 }
                 PartResult::Evaluated(RemoteResult::Groups(groups)) => {
                     encode_aggregation_groups(groups, &mut writer)
@@ -303,12 +304,12 @@ impl Partial {
         writer.bytes
     }
 
-    /// Decodes a partial with the results of `parts`. Its memory is reserved from `budget` before
-    /// it is allocated, and its sample count is added to `budget`.
+    /// Decodes a node's partial query result for the pushed-down subexpressions `parts`. Its memory
+    /// is reserved from `budget` before it is allocated, and its sample count is added to `budget`.
     ///
     /// # Errors
-    /// [`Code::Invalid`] if the bytes are not a partial of these parts; [`Code::TooMany`] if the
-    /// budget is exhausted.
+    /// [`Code::Invalid`] if the bytes are not a partial result for these subexpressions;
+    /// [`Code::TooMany`] if the budget is exhausted.
     pub fn decode(bytes: &[u8], parts: &[Part], budget: &Arc<QueryBudget>) -> Result<Self, Failure> {
         let mut reader = Reader::new(bytes);
         let version = reader.read_u8()?;
@@ -341,14 +342,14 @@ impl Partial {
                         partial.transferred.1 += (remaining_before - reader.remaining_len()) as u64;
                         PartResult::Series(series, charge)
                     }
-                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(decode_columns(
+                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(decode_evaluated_series(
                         &mut reader,
                         part.step_grid.count,
                         budget,
                     )?)),
                     PartKind::Groups => {
                         let node = part.text.to_plan_node().map_err(|e| reader.corruption_error(&e))?;
-                        let groups = Groups::new(aggregation_op(&node)?, part.step_grid.count, budget);
+                        let groups = Groups::new(aggregation_operator_of_plan_node(&node)?, part.step_grid.count, budget);
                         PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
                             &mut reader,
                             groups,
@@ -365,12 +366,12 @@ impl Partial {
     }
 }
 
-fn mismatched_partial_results_error() -> EvalError {
+fn partial_results_of_different_queries_error() -> EvalError {
     EvalError::Source(Failure::new(Code::Internal, "partial results of different queries were merged"))
 }
 
 /// Checks that `bytes` fit into the budget, before they are allocated.
-fn check_memory_available(budget: &QueryBudget, bytes: u64) -> Result<(), Failure> {
+fn fail_if_over_query_memory_budget(budget: &QueryBudget, bytes: u64) -> Result<(), Failure> {
     let result = budget.charge_memory(bytes);
     budget.release_memory(bytes);
     result
@@ -414,7 +415,8 @@ fn encode_raw_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
     }
 }
 
-/// Raw series with the ranks of their nodes, and the reservation for their memory.
+/// Raw series, each with the rank (merge priority) of the node that sent it, and the reservation
+/// for their memory.
 type ChargedSeries = (Vec<(u32, SeriesData)>, Charge);
 
 fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<ChargedSeries, Failure> {
@@ -429,7 +431,7 @@ fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Resu
         let count = reader.read_list_len(1)?;
         let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
 
-        check_memory_available(budget, 16 * count as u64)?;
+        fail_if_over_query_memory_budget(budget, 16 * count as u64)?;
         data.timestamps.reserve_exact(count);
         let mut last = 0i64;
         let mut delta = 0i64;
@@ -462,13 +464,13 @@ fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Resu
             }
         }
 
-        charge.reserve_memory(series_bytes(&data))?;
+        charge.reserve_memory(series_memory_bytes(&data))?;
         series.push((rank, data));
     }
     Ok((series, charge))
 }
 
-fn encode_columns(columns: &[Column], writer: &mut Writer) {
+fn encode_evaluated_series(columns: &[Column], writer: &mut Writer) {
     let mut sorted: Vec<&Column> = columns.iter().collect();
     sorted.sort_by(|a, b| {
         a.labels.cmp(&b.labels).then_with(|| a.drop_name.cmp(&b.drop_name)).then_with(|| {
@@ -508,7 +510,7 @@ fn encode_columns(columns: &[Column], writer: &mut Writer) {
     }
 }
 
-fn decode_columns(
+fn decode_evaluated_series(
     reader: &mut Reader<'_>,
     steps: usize,
     budget: &Arc<QueryBudget>,
@@ -523,7 +525,7 @@ fn decode_columns(
             return Err(reader.corruption_error("a column of an unknown kind"));
         }
 
-        check_memory_available(budget, 16 * steps as u64)?;
+        fail_if_over_query_memory_budget(budget, 16 * steps as u64)?;
         let mut column = Column {
             labels: labels.clone(),
             drop_name: flags & 1 != 0,
@@ -661,7 +663,7 @@ fn encode_aggregation_accumulator(state: &State, writer: &mut Writer) {
         State::Count(count) => encode_series_counts(count, writer),
         State::Moments(moments) => {
             encode_series_counts(moments.value_counts_per_step(), writer);
-            moments.write(writer);
+            moments.encode_sums_and_squares(writer);
         }
         State::Values(values) => {
             for values in values {
@@ -692,7 +694,7 @@ fn decode_aggregation_accumulator(
         State::Moments(moments) => {
             let mut count = vec![0; steps];
             decode_series_counts(&mut count, reader)?;
-            *moments = Moments::read(count, reader)?;
+            *moments = Moments::decode_sums_and_squares(count, reader)?;
             Ok(())
         }
         State::Values(values) => {

@@ -8,10 +8,10 @@ use promql::ast::{Extended, ValueType};
 use promql::functions::Action;
 
 use super::pushdown_table::{PushdownRule, pushdown_rule_for_promql_construct};
-use super::shardable::{has_shardable_input, is_shardable};
+use super::shardable::{can_evaluate_aggregation_input_per_shard, can_evaluate_expr_per_shard};
 use super::text::{PartText, format_selector};
 use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
-use crate::eval::{info_call_time_shift, info_matchers, subquery_evaluation_steps};
+use crate::eval::{time_modifiers_for_info_function, info_matchers, subquery_evaluation_steps};
 use crate::plan::{Kind, Node, Select};
 use crate::{EvalContext, EvalError};
 
@@ -42,11 +42,11 @@ impl Planner<'_> {
         let grid = if node.evaluate_once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
         if self.pushdown != Pushdown::Nothing
             && node.value_type() == ValueType::Vector
-            && !self.may_read_series_shared_by_nodes(node)
+            && !self.may_select_series_stored_on_several_nodes(node)
         {
             let kind = match &node.kind {
-                _ if is_shardable(node) => Some(PartKind::Columns),
-                Kind::Aggregate(aggregation) if has_shardable_input(aggregation) => {
+                _ if can_evaluate_expr_per_shard(node) => Some(PartKind::Columns),
+                Kind::Aggregate(aggregation) if can_evaluate_aggregation_input_per_shard(aggregation) => {
                     match pushdown_rule_for_promql_construct(aggregation.op.as_str()) {
                         PushdownRule::Partial => Some(PartKind::Groups),
                         PushdownRule::Candidates => Some(PartKind::Columns),
@@ -84,8 +84,8 @@ impl Planner<'_> {
         self.push_down_child_expressions(node, grid)
     }
 
-    fn may_read_series_shared_by_nodes(&self, node: &Node) -> bool {
-        let reads = |node| self.may_read_series_shared_by_nodes(node);
+    fn may_select_series_stored_on_several_nodes(&self, node: &Node) -> bool {
+        let reads = |node| self.may_select_series_stored_on_several_nodes(node);
         match &node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
             Kind::Select(select) | Kind::Matrix(select, _) => (self.shared)(&select.matchers),
@@ -102,12 +102,12 @@ impl Planner<'_> {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => Ok(()),
             Kind::Select(select) => {
                 let range = selector_time_range(select, None, grid, self.ctx.lookback_ms);
-                self.request_raw_series(&select.matchers, range, grid);
+                self.add_raw_series_request_to_plan(&select.matchers, range, grid);
                 Ok(())
             }
             Kind::Matrix(select, range_ms) => {
                 let range = selector_time_range(select, Some(*range_ms), grid, self.ctx.lookback_ms);
-                self.request_raw_series(&select.matchers, range, grid);
+                self.add_raw_series_request_to_plan(&select.matchers, range, grid);
                 Ok(())
             }
             Kind::Subquery(sub) => match subquery_evaluation_steps(sub, grid) {
@@ -116,12 +116,12 @@ impl Planner<'_> {
             },
             Kind::Call(call) if call.function.action == Action::Info => {
                 let matchers = info_matchers(call)?;
-                let shift = info_call_time_shift(call);
+                let shift = time_modifiers_for_info_function(call);
                 let range = TimeRange {
                     after: shift.evaluation_time_for_step(grid.start).saturating_sub(self.ctx.lookback_ms),
                     until: shift.evaluation_time_for_step(grid.last_step_time()),
                 };
-                self.request_raw_series(&matchers, range, grid);
+                self.add_raw_series_request_to_plan(&matchers, range, grid);
                 call.args.first_mut().map_or(Ok(()), |base| self.push_down_expression(base, grid))
             }
             Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.push_down_expression(arg, grid)),
@@ -141,7 +141,7 @@ impl Planner<'_> {
 
     /// Adds a request for the raw series of a selector to the plan, or widens the time range of an
     /// existing request with the same selector.
-    fn request_raw_series(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
+    fn add_raw_series_request_to_plan(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
         let text = PartText { text: format_selector(matchers), spans: Vec::new(), counts_only: false };
         let has_same_selector = |part: &&mut Part| part.kind == PartKind::Series && part.text == text;
         if let Some(part) = self.parts.iter_mut().find(has_same_selector) {

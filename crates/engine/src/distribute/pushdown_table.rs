@@ -67,7 +67,7 @@ impl PushdownRow {
     /// covers.
     pub fn promql_construct_names(&self) -> Vec<&'static str> {
         let functions =
-            functions::all_functions().iter().filter(|f| self.functions == Some(f.scope)).map(|f| f.name);
+            functions::all_promql_functions().iter().filter(|f| self.functions == Some(f.scope)).map(|f| f.name);
         self.other_constructs.iter().copied().chain(functions).collect()
     }
 }
@@ -280,7 +280,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn every_construct_has_exactly_one_row() {
+    fn every_promql_construct_has_exactly_one_row_in_the_pushdown_table() {
         let mut rows: BTreeMap<&str, usize> = BTreeMap::new();
         TABLE
             .iter()
@@ -317,7 +317,7 @@ mod tests {
             construct::KEYED,
             construct::MATCHED,
         ];
-        let constructs: Vec<&str> = functions::all_functions()
+        let constructs: Vec<&str> = functions::all_promql_functions()
             .iter()
             .map(|f| f.name)
             .chain(ops.map(AggregateOp::as_str))

@@ -6,7 +6,7 @@ use model::seam::{SelectRequest, SeriesData, SeriesSource};
 use model::{Code, Failure, Labels};
 
 use super::partial::{PartResult, Partial};
-use super::{Part, PartKind, aggregation_op, no_remote_results};
+use super::{Part, PartKind, aggregation_operator_of_plan_node, empty_pushdown_results};
 use crate::annotations::Annotations;
 use crate::column::{ABSENT, Charge};
 use crate::eval::{Evaluator, RemoteResult, SelectOptions, evaluate_with_retry_on_type_or_unit_labels};
@@ -15,24 +15,25 @@ use crate::plan::Kind;
 use crate::steps::StepCounts;
 use crate::{EvalContext, EvalError};
 
-/// Evaluates `parts` over `source`, with the tenant, lookback, features and budget of `ctx`.
+/// Evaluates the pushed-down query subexpressions `parts` over the series of `source`, with the
+/// tenant, lookback, features and resource budget of `ctx`.
 ///
-/// `rank` orders the partials of nodes that may hold samples of the same series: of two samples of
-/// a series with the same timestamp, the one with the lower rank wins.
+/// `rank` is the priority of this result when it is merged with those of other nodes that may hold
+/// the same series: of two samples with the same timestamp, the one with the lower rank wins.
 ///
 /// # Errors
 /// If the source or the budget fails, or a part is invalid. An evaluation error is not returned
 /// here, but reported in [`Partial::error`].
-pub fn evaluate_pushdowns(
+pub fn evaluate_pushed_down_subexpressions(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
     rank: u32,
 ) -> Result<Partial, Failure> {
-    evaluate_pushdowns_with_delegate(parts, source, ctx, rank, &|_| Ok(None))
+    evaluate_subexpressions_with_external_aggregation(parts, source, ctx, rank, &|_| Ok(None))
 }
 
-/// A partial aggregate of one group, with one entry per step.
+/// One node's partial result for one group of a PromQL aggregation, with one entry per query step.
 #[derive(Debug)]
 pub struct GroupValues {
     /// The grouping labels of the aggregation group.
@@ -48,12 +49,12 @@ pub struct GroupValues {
 /// that is not possible.
 pub type Delegate<'a> = &'a dyn Fn(&Part) -> Result<Option<Vec<GroupValues>>, Failure>;
 
-fn delegated_aggregation_result(
+fn convert_external_aggregation_result(
     part: &Part,
     group_values: Vec<GroupValues>,
     ctx: &EvalContext,
 ) -> Result<PartResult, EvalError> {
-    let op = aggregation_op(&part.text.to_plan_node().map_err(Failure::invalid)?)?;
+    let op = aggregation_operator_of_plan_node(&part.text.to_plan_node().map_err(Failure::invalid)?)?;
     let mut groups = Groups::new(op, part.step_grid.count, &ctx.budget);
     for GroupValues { labels, values, members } in group_values {
         let floats: Vec<f64> = values.into_iter().map(|value| value.unwrap_or(ABSENT)).collect();
@@ -65,12 +66,12 @@ fn delegated_aggregation_result(
     Ok(PartResult::Evaluated(RemoteResult::Groups(groups)))
 }
 
-/// Evaluates `parts` like [`evaluate_pushdowns`], but first offers each aggregation to `delegate`, which may
-/// compute it in another engine.
+/// Evaluates the subexpressions `parts` like [`evaluate_pushed_down_subexpressions`], but first
+/// offers each aggregation to `delegate`, which may compute it in another engine.
 ///
 /// # Errors
-/// The errors of [`evaluate_pushdowns`] and of `delegate`.
-pub fn evaluate_pushdowns_with_delegate(
+/// The errors of [`evaluate_pushed_down_subexpressions`] and of `delegate`.
+pub fn evaluate_subexpressions_with_external_aggregation(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
@@ -85,7 +86,7 @@ pub fn evaluate_pushdowns_with_delegate(
         let groups = if part.kind == PartKind::Groups { delegate(part)? } else { None };
         match groups.map_or_else(
             || evaluate_pushed_down_subexpression(part, source, ctx, rank, &annotations),
-            |values| delegated_aggregation_result(part, values, ctx),
+            |values| convert_external_aggregation_result(part, values, ctx),
         ) {
             Ok(result) => partial.push_subexpression_result(result, annotations.into_inner()),
             Err(EvalError::Source(failure)) => return Err(failure),
@@ -121,8 +122,8 @@ fn evaluate_pushed_down_subexpression(
     evaluate_with_retry_on_type_or_unit_labels(annotations, |type_labels| {
         let mut node = part.text.to_plan_node().map_err(invalid)?;
         let remote_results = match &part.input {
-            Some(input) => super::broadcast::bind_broadcast_join_operand(part, input, &mut node, ctx)?,
-            None => no_remote_results(),
+            Some(input) => super::broadcast::attach_broadcast_result_to_join(part, input, &mut node, ctx)?,
+            None => empty_pushdown_results(),
         };
         let select_options = SelectOptions::default();
         let evaluator = Evaluator {
@@ -172,7 +173,7 @@ fn read_raw_series(
     while iter.next_series(&mut data)? {
         ctx.budget.check_cancellation_and_limits()?;
         if !data.timestamps.is_empty() {
-            charge.reserve_memory(super::partial::series_bytes(&data))?;
+            charge.reserve_memory(super::partial::series_memory_bytes(&data))?;
             series.push((rank, std::mem::take(&mut data)));
         }
     }

@@ -23,8 +23,9 @@ pub(super) struct TransferredSeries {
 }
 
 impl TransferredSeries {
-    /// Adds the raw series of the selector `part`, merging those with equal labels. At equal
-    /// timestamps, the sample from the node with the lower rank wins.
+    /// Adds the raw series that nodes returned for the selector `part`, merging those with equal
+    /// labels. Each series comes with its node's rank (merge priority); at equal timestamps, the
+    /// lower rank wins.
     pub(super) fn add_selector_series(
         &mut self,
         part: &Part,
@@ -53,8 +54,9 @@ impl TransferredSeries {
                 && s.range.until >= request.range.until
                 && s.matchers.iter().all(|m| request.matchers.contains(m))
         };
-        // Prefer the selector with the most matchers, because the series transferred for a selector
-        // without a metric name do not include the output of global rules.
+        // Several transferred selectors may cover the request. Prefer the one with the most
+        // matchers, because a selector without a metric name lacks the series that global
+        // (cross-region) rules record.
         self.selectors.iter().filter(covers_request).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
             Failure::new(Code::Internal, format!("series of {:?} did not move to the root", request.matchers))
         })

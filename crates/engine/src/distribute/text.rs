@@ -31,13 +31,13 @@ impl PartText {
     /// Converts the plan `node` to canonical PromQL text. Returns `None` if the text would not
     /// parse back to the same plan.
     pub(crate) fn from_plan_node(node: &Node) -> Option<Self> {
-        let expr = to_ast_expr(node, None)?;
+        let expr = plan_node_to_ast_expr(node, None)?;
         let mut spans = Vec::new();
         collect_expression_spans(&expr, &mut spans);
         let text = expr.to_string();
         [false, true].into_iter().find_map(|counts_only| {
             let part = Self { text: text.clone(), spans: spans.clone(), counts_only };
-            part.to_plan_node().ok().filter(|parsed| plans_equal(parsed, node)).map(|_| part)
+            part.to_plan_node().ok().filter(|parsed| are_query_plans_equal(parsed, node)).map(|_| part)
         })
     }
 
@@ -55,7 +55,7 @@ impl PartText {
 /// Formats the query plan `node` for display, with the placeholders `part_0`, `part_1` … for its
 /// pushed-down subexpressions.
 pub(crate) fn format_plan_with_placeholders(node: &Node) -> String {
-    to_ast_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
+    plan_node_to_ast_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
 }
 
 /// Formats `matchers` as a selector without modifiers.
@@ -78,21 +78,21 @@ fn metric_name_from_matchers(matchers: &[Matcher]) -> String {
     }
 }
 
-fn to_ast_selector(select: &Select) -> Selector {
+fn plan_selector_to_ast(select: &Select) -> Selector {
     Selector {
         name: metric_name_from_matchers(&select.matchers),
         matchers: select.matchers.clone(),
-        modifiers: to_ast_modifiers(select.time),
+        modifiers: plan_time_modifiers_to_ast(select.time),
         extended: select.extended,
     }
 }
 
-fn to_ast_modifiers(time: TimeShift) -> Modifiers {
+fn plan_time_modifiers_to_ast(time: TimeShift) -> Modifiers {
     Modifiers { offset_ms: time.offset, offset_expr: None, at: time.at.map(At::Time) }
 }
 
-fn to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
-    let convert_child = |node: &Node| to_ast_expr(node, outline);
+fn plan_node_to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
+    let convert_child = |node: &Node| plan_node_to_ast_expr(node, outline);
     // Adds parentheses wherever operator precedence could matter.
     let parenthesized = |node: &Node| {
         let expr = convert_child(node)?;
@@ -120,9 +120,9 @@ fn to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
         Kind::Number(value) => ExprKind::Number { value: *value, is_duration: false },
         Kind::Text(text) => ExprKind::String(text.clone()),
         Kind::Bytes(bytes) => ExprKind::Bytes(bytes.clone()),
-        Kind::Select(select) => ExprKind::Selector(Box::new(to_ast_selector(select))),
+        Kind::Select(select) => ExprKind::Selector(Box::new(plan_selector_to_ast(select))),
         Kind::Matrix(select, range) => ExprKind::Matrix(Box::new(MatrixSelector {
-            selector: to_ast_selector(select),
+            selector: plan_selector_to_ast(select),
             selector_span: node.span,
             range_ms: *range,
             range_expr: None,
@@ -133,7 +133,7 @@ fn to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
             range_expr: None,
             step_ms: sub.step,
             step_expr: None,
-            modifiers: to_ast_modifiers(sub.time),
+            modifiers: plan_time_modifiers_to_ast(sub.time),
         })),
         Kind::Call(call) => ExprKind::Call(Box::new(CallExpr {
             function: call.function,
@@ -174,8 +174,8 @@ fn set_expression_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'
 }
 
 /// Whether two plans are equal, ignoring the `evaluate_once` flag of their top nodes.
-fn plans_equal(a: &Node, b: &Node) -> bool {
-    let children_equal = |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && plans_equal(a, b);
+fn are_query_plans_equal(a: &Node, b: &Node) -> bool {
+    let children_equal = |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && are_query_plans_equal(a, b);
     let lists_equal =
         |a: &[Node], b: &[Node]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| children_equal(a, b));
 
@@ -235,7 +235,7 @@ mod tests {
     use model::seam::QueryBudget;
     use model::{StepGrid, TenantId};
 
-    fn assert_round_trip(query: &str, expected: &str) {
+    fn assert_query_plan_round_trips_through_text(query: &str, expected: &str) {
         let expr = parse(query, &ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_range_query(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
         let node =
@@ -243,31 +243,31 @@ mod tests {
                 .unwrap();
         let part = PartText::from_plan_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
         assert_eq!(part.text, expected);
-        assert!(plans_equal(&part.to_plan_node().unwrap(), &node));
+        assert!(are_query_plans_equal(&part.to_plan_node().unwrap(), &node));
     }
 
     #[test]
     fn pushed_down_expressions_round_trip_through_promql_text() {
-        assert_round_trip("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
-        assert_round_trip("x @ end() offset -1m", "x @ 7200.000 offset -1m");
-        assert_round_trip("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
-        assert_round_trip("(x + -1) * 2", "(x + (-1)) * 2");
-        assert_round_trip("-(x)", "-x");
-        assert_round_trip("-x ^ 2", "-(x ^ 2)");
-        assert_round_trip(
+        assert_query_plan_round_trips_through_text("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
+        assert_query_plan_round_trips_through_text("x @ end() offset -1m", "x @ 7200.000 offset -1m");
+        assert_query_plan_round_trips_through_text("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
+        assert_query_plan_round_trips_through_text("(x + -1) * 2", "(x + (-1)) * 2");
+        assert_query_plan_round_trips_through_text("-(x)", "-x");
+        assert_query_plan_round_trips_through_text("-x ^ 2", "-(x ^ 2)");
+        assert_query_plan_round_trips_through_text(
             "max_over_time((x offset 1m)[step()*5:] @ 5)",
             "max_over_time((x offset 1m)[5m:1m] @ 5.000)",
         );
-        assert_round_trip("histogram_count(sum(rate(h[5m])))", "histogram_count(sum(rate(h[5m])))");
-        assert_round_trip(
+        assert_query_plan_round_trips_through_text("histogram_count(sum(rate(h[5m])))", "histogram_count(sum(rate(h[5m])))");
+        assert_query_plan_round_trips_through_text(
             r#"{"a.b", c=~"d|e", z!="", __name__!="q"}"#,
             r#"{__name__!="q",__name__="a.b",c=~"d|e",z!=""}"#,
         );
-        assert_round_trip("topk(2, x) > bool 1", "topk(2, x) > bool 1");
-        assert_round_trip("x / ignoring (le) y", "x / ignoring (le) y");
-        assert_round_trip("x > Inf", "x > +Inf");
-        assert_round_trip("x > NaN", "x > NaN");
-        assert_round_trip("x * -0", "x * (-0)");
+        assert_query_plan_round_trips_through_text("topk(2, x) > bool 1", "topk(2, x) > bool 1");
+        assert_query_plan_round_trips_through_text("x / ignoring (le) y", "x / ignoring (le) y");
+        assert_query_plan_round_trips_through_text("x > Inf", "x > +Inf");
+        assert_query_plan_round_trips_through_text("x > NaN", "x > NaN");
+        assert_query_plan_round_trips_through_text("x * -0", "x * (-0)");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use promql::functions::Action;
 use super::name_removal::is_metadata_label;
 use super::{Evaluator, SelectOptions, Sink};
 use crate::EvalError;
-use crate::distribute::shardable::is_shardable;
+use crate::distribute::shardable::can_evaluate_expr_per_shard;
 use crate::groups::{AggregationSite, Groups};
 use crate::label_set::raw_label_pairs;
 use crate::plan::{AggregateNode, Kind, Node};
@@ -49,7 +49,7 @@ impl<'g> Grouping<'g> {
 }
 
 impl Evaluator<'_> {
-    /// Evaluates an aggregation and passes its columns to `sink`.
+    /// Evaluates an aggregation and passes each output series, with one value per step, to `sink`.
     pub(super) fn evaluate_aggregation_to_sink(
         &self,
         aggregation: &AggregateNode,
@@ -62,11 +62,11 @@ impl Evaluator<'_> {
             }
             AggregateOp::CountValues => {
                 let groups = self.count_values(aggregation)?;
-                self.finish_aggregation(aggregation, groups, sink)
+                self.emit_final_aggregation_values(aggregation, groups, sink)
             }
             _ => {
                 let groups = self.accumulate_aggregation_groups(aggregation)?;
-                self.finish_aggregation(aggregation, groups, sink)
+                self.emit_final_aggregation_values(aggregation, groups, sink)
             }
         }
     }
@@ -85,10 +85,10 @@ impl Evaluator<'_> {
     }
 
     fn accumulate_aggregation_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
-        let shardable = is_shardable(&aggregation.inner);
+        let shardable = can_evaluate_expr_per_shard(&aggregation.inner);
         let labels = (shardable
             && !aggregation.without
-            && self.can_omit_non_grouping_labels(&aggregation.inner))
+            && self.can_aggregate_with_only_grouping_labels(&aggregation.inner))
         .then(|| {
             let name_labels = [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
             aggregation.labels.iter().cloned().chain(name_labels).collect()
@@ -110,7 +110,7 @@ impl Evaluator<'_> {
 
     /// Whether the expression `node` yields one result per selected series and reads no labels
     /// other than the metric name, type and unit.
-    fn can_omit_non_grouping_labels(&self, node: &Node) -> bool {
+    fn can_aggregate_with_only_grouping_labels(&self, node: &Node) -> bool {
         let is_plain_range =
             |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg);
         match &node.kind {
@@ -133,7 +133,7 @@ impl Evaluator<'_> {
         self.evaluate_vector_to_sink(&aggregation.inner, &mut |column| {
             let has_name = self.is_metric_name_removal_delayed() || !column.drop_name;
             grouping.write_group_key(&column.labels, has_name, &mut key);
-            // The metric name is needed only for annotations about histograms.
+            // The metric name is needed only for PromQL warnings and infos about histograms.
             let name =
                 if has_name && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
             groups.add_series_to_aggregation_group(
@@ -147,8 +147,8 @@ impl Evaluator<'_> {
     }
 
     /// Computes the final values of an aggregation from its fully merged accumulators, and passes
-    /// the resulting columns to `sink`.
-    pub(crate) fn finish_aggregation(
+    /// the output series to `sink`.
+    pub(crate) fn emit_final_aggregation_values(
         &self,
         aggregation: &AggregateNode,
         groups: Groups,
@@ -164,7 +164,7 @@ impl Evaluator<'_> {
         };
 
         let site = AggregationSite { span: aggregation.inner.span };
-        for mut column in groups.into_columns(&quantiles, site, self.annotations) {
+        for mut column in groups.into_aggregation_result_series(&quantiles, site, self.annotations) {
             if !column.is_empty() {
                 sink(&mut column)?;
             }

@@ -4,11 +4,11 @@
 use std::cmp::Ordering;
 
 use hashbrown::HashMap;
-use model::number::{format_float_g, parse_float};
+use model::number::{format_float_in_go_g_format, parse_float};
 use model::{Labels, LabelsBuilder};
 use promql::ast::Span;
 
-use super::sorting::string_argument;
+use super::sorting::promql_string_literal_value;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Column, Columns};
@@ -45,21 +45,21 @@ type LabeledStatistic = (Option<(String, String)>, Statistic);
 
 impl Evaluator<'_> {
     pub(super) fn histogram_quantile(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [quantile, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
+        let [quantile, vector] = call.args.as_slice() else { return fail_with_unexpected_function_arguments(call) };
         let values = self.evaluate_scalar(quantile)?;
-        self.annotate_each_invalid_quantile(&values, quantile.span);
-        self.stream_quantiles_or_fractions(vector, &[(None, Statistic::Quantile(values))], sink)
+        self.warn_about_out_of_range_quantiles(&values, quantile.span);
+        self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, Statistic::Quantile(values))], sink)
     }
 
     pub(super) fn histogram_quantiles(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [vector, label, quantiles @ ..] = call.args.as_slice() else {
-            return unexpected_arguments_error(call);
+            return fail_with_unexpected_function_arguments(call);
         };
-        let Some(label) = string_argument(label) else { return unexpected_arguments_error(call) };
+        let Some(label) = promql_string_literal_value(label) else { return fail_with_unexpected_function_arguments(call) };
         let mut statistics = Vec::new();
         for quantile in quantiles {
             let values = self.evaluate_scalar(quantile)?;
-            self.annotate_each_invalid_quantile(&values, quantile.span);
+            self.warn_about_out_of_range_quantiles(&values, quantile.span);
             // If φ changes from step to step, each of its distinct values yields a separate series.
             let mut distinct: Vec<f64> = values.clone();
             distinct.sort_unstable_by(f64::total_cmp);
@@ -75,22 +75,22 @@ impl Evaluator<'_> {
                 ));
             }
         }
-        self.stream_quantiles_or_fractions(vector, &statistics, sink)
+        self.evaluate_histogram_quantiles_or_fractions(vector, &statistics, sink)
     }
 
     pub(super) fn histogram_fraction(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [lower, upper, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
+        let [lower, upper, vector] = call.args.as_slice() else { return fail_with_unexpected_function_arguments(call) };
         let statistic = Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
-        self.stream_quantiles_or_fractions(vector, &[(None, statistic)], sink)
+        self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, statistic)], sink)
     }
 
-    fn annotate_each_invalid_quantile(&self, values: &[f64], span: Span) {
+    fn warn_about_out_of_range_quantiles(&self, values: &[f64], span: Span) {
         for value in values.iter().filter(|q| q.is_nan() || !(0.0..=1.0).contains(*q)) {
             self.with_annotations(|n| n.add_invalid_quantile_warning(*value, span));
         }
     }
 
-    fn stream_quantiles_or_fractions(
+    fn evaluate_histogram_quantiles_or_fractions(
         &self,
         vector: &Node,
         statistics: &[LabeledStatistic],
@@ -153,10 +153,10 @@ impl Evaluator<'_> {
                 let index = index_for(labels.clone().into_owned(), &mut histograms);
                 let existing = histograms[index].native;
                 histograms[index].native = Some(existing.map_or(column_index, |existing| {
-                    series_index_with_greater_labels(columns, existing, column_index)
+                    index_of_series_that_sorts_later(columns, existing, column_index)
                 }));
             }
-            if column.floats.iter().all(|v| crate::column::is_absent(*v)) {
+            if column.floats.iter().all(|v| crate::column::is_missing_value_marker(*v)) {
                 continue;
             }
 
@@ -198,7 +198,7 @@ impl Evaluator<'_> {
             let classic = histogram
                 .buckets
                 .iter()
-                .any(|(_, index)| !crate::column::is_absent(columns.list[*index].floats[step]));
+                .any(|(_, index)| !crate::column::is_missing_value_marker(columns.list[*index].floats[step]));
             if classic && columns.list[native].histogram_at(step).is_some() {
                 let name =
                     if self.is_metric_name_removal_delayed() { histogram.labels.metric_name() } else { "" };
@@ -246,7 +246,7 @@ impl Evaluator<'_> {
         buckets.clear();
         for (upper, index) in &histogram.buckets {
             let count = columns.list[*index].floats[step];
-            if !crate::column::is_absent(count) {
+            if !crate::column::is_missing_value_marker(count) {
                 buckets.push(ClassicBucket { upper: *upper, count });
             }
         }
@@ -273,7 +273,7 @@ impl Evaluator<'_> {
 }
 
 /// Returns whichever of the input series indexes `a` and `b` has the labels that sort later.
-fn series_index_with_greater_labels(columns: &Columns, a: usize, b: usize) -> usize {
+fn index_of_series_that_sorts_later(columns: &Columns, a: usize, b: usize) -> usize {
     if columns.list[a].labels > columns.list[b].labels { a } else { b }
 }
 
@@ -282,10 +282,10 @@ const SKIPPED_QUANTILE: u64 = model::STALE_NAN_BITS;
 
 /// Formats a float like OpenMetrics does in labels: always with a decimal point or an exponent.
 fn format_openmetrics_float(value: f64) -> String {
-    let text = format_float_g(value);
+    let text = format_float_in_go_g_format(value);
     if value.is_finite() && !text.contains(['.', 'e']) { format!("{text}.0") } else { text }
 }
 
-fn unexpected_arguments_error(call: &Call) -> Result<(), EvalError> {
+fn fail_with_unexpected_function_arguments(call: &Call) -> Result<(), EvalError> {
     Err(EvalError::Invalid(format!("unexpected arguments in call to function {:?}", call.function.name)))
 }

@@ -1,12 +1,12 @@
 //! The `count_values` aggregation, which counts how many series of a group have each value.
 
 use model::LabelsBuilder;
-use promql::quote::{quote, quote_bytes};
+use promql::quote::{quote_go_string, quote_bytes};
 
 use super::Evaluator;
 use super::aggregate::Grouping;
 use crate::EvalError;
-use crate::column::is_absent;
+use crate::column::is_missing_value_marker;
 use crate::groups::{Groups, State};
 use crate::histogram::format_histogram;
 use crate::plan::{AggregateNode, Kind};
@@ -17,7 +17,7 @@ impl Evaluator<'_> {
         let invalid = |name: String| Err(EvalError::Execution(format!("invalid label name {name}")));
         let label = match aggregation.param.as_ref().map(|p| &p.kind) {
             Some(Kind::Text(label)) if !label.is_empty() => label,
-            Some(Kind::Text(label)) => return invalid(quote(label)),
+            Some(Kind::Text(label)) => return invalid(quote_go_string(label)),
             Some(Kind::Bytes(bytes)) => return invalid(quote_bytes(bytes)),
             _ => return Err(EvalError::Invalid("expected a label name in count_values".into())),
         };
@@ -38,11 +38,11 @@ impl Evaluator<'_> {
             for step in 0..steps {
                 let (text, bits) = match column.histogram_at(step) {
                     Some(h) => (format_histogram(h), None),
-                    None if is_absent(column.floats[step]) => continue,
+                    None if is_missing_value_marker(column.floats[step]) => continue,
                     None => {
                         let bits = column.floats[step].to_bits();
                         if previous_bits == Some(bits) {
-                            increment_group_count(&mut groups, &key, step)?;
+                            increment_aggregation_group_series_count(&mut groups, &key, step)?;
                             continue;
                         }
                         (model::number::format_float(column.floats[step]), Some(bits))
@@ -52,7 +52,7 @@ impl Evaluator<'_> {
                 builder.set(label, &text);
                 let labels_with_value = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
                 grouping.write_group_key(&labels_with_value, true, &mut key);
-                increment_group_count(&mut groups, &key, step)?;
+                increment_aggregation_group_series_count(&mut groups, &key, step)?;
                 previous_bits = bits;
             }
             Ok(())
@@ -62,7 +62,7 @@ impl Evaluator<'_> {
 }
 
 /// Increments the series count of the aggregation group `key` at the query step `step`.
-fn increment_group_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
+fn increment_aggregation_group_series_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
     if let State::Count(counts) = &mut groups.get_or_create_group_accumulator(key)?.state {
         counts[step] += 1;
     }

@@ -35,7 +35,8 @@ pub(super) struct FloatWindows {
     omitted: Vec<(i64, usize)>,
     /// For each step, the index range of the samples in its window.
     windows: Vec<Range<usize>>,
-    /// For each step, the extrapolation of a rate; `None` if the window has too few samples.
+    /// For each query step, the parameters that extrapolate `rate`, `increase` or `delta` to the
+    /// edges of the window; `None` if the window has too few samples.
     extrapolations: Vec<Option<Extrapolation>>,
     /// For each sample index, the sum of the sample values before that index.
     prefix_sums: Vec<f64>,
@@ -74,8 +75,9 @@ impl FloatWindows {
                     out.iter_mut().zip(&self.windows).zip(&self.extrapolations)
                 {
                     if let Some(extrapolation) = extrapolation {
-                        // The work is metered only if the whole window is scanned for counter
-                        // resets. Otherwise a rate reads just the first and last sample.
+                        // The window's samples are charged to the query budget only if all of them
+                        // are scanned for counter resets. Otherwise a rate reads just the first and
+                        // last sample.
                         if is_counter && !never_decreases {
                             meter.count_samples_and_check_budget(window.len())?;
                         }

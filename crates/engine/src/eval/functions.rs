@@ -9,8 +9,8 @@ use super::select::SampleProperty;
 use super::sorting::SortKey;
 use super::{Evaluator, Sink, step_times};
 use crate::EvalError;
-use crate::column::{ABSENT, Column, is_absent};
-use crate::histogram::all_buckets;
+use crate::column::{ABSENT, Column, is_missing_value_marker};
+use crate::histogram::histogram_buckets_in_ascending_order;
 use crate::kahan::compensated_add;
 use crate::math;
 use crate::plan::{Call, Kind, Node};
@@ -40,7 +40,7 @@ fn math_function_implementation(function: FloatFn) -> fn(f64) -> f64 {
         FloatFn::Atanh => math::atanh,
         FloatFn::Rad => |v| v * (std::f64::consts::PI / 180.0),
         FloatFn::Deg => |v| v * (180.0 / std::f64::consts::PI),
-        FloatFn::Sgn => math::sign,
+        FloatFn::Sgn => math::signum_preserving_zero_and_nan,
     }
 }
 
@@ -73,7 +73,7 @@ fn histogram_variance(h: &model::Histogram) -> f64 {
     let mean = h.sum / h.count;
     let mut variance = 0.0;
     let mut compensation = 0.0;
-    for bucket in all_buckets(h).iter().filter(|b| b.count != 0.0) {
+    for bucket in histogram_buckets_in_ascending_order(h).iter().filter(|b| b.count != 0.0) {
         let midpoint = if h.has_custom_buckets() {
             (bucket.upper + bucket.lower) / 2.0
         } else if bucket.lower <= 0.0 && bucket.upper >= 0.0 {
@@ -152,7 +152,7 @@ impl Evaluator<'_> {
             ScalarFn::MaxOf | ScalarFn::MinOf => {
                 let mut a = self.evaluate_scalar(&call.args[0])?;
                 let b = self.evaluate_scalar(&call.args[1])?;
-                let choose = if function == ScalarFn::MaxOf { math::max } else { math::min };
+                let choose = if function == ScalarFn::MaxOf { math::max_like_go } else { math::min_like_go };
                 a.iter_mut().zip(b).for_each(|(a, b)| *a = choose(*a, b));
                 a
             }
@@ -160,7 +160,7 @@ impl Evaluator<'_> {
                 let mut series_counts = vec![0u8; self.num_steps()];
                 let mut values = vec![f64::NAN; self.num_steps()];
                 self.evaluate_vector_to_sink(&call.args[0], &mut |column| {
-                    for (step, value) in column.floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
+                    for (step, value) in column.floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v)) {
                         series_counts[step] = series_counts[step].saturating_add(1);
                         values[step] = if series_counts[step] == 1 { *value } else { f64::NAN };
                     }
@@ -185,7 +185,7 @@ impl Evaluator<'_> {
                 column.drop_name = true;
                 for (step, value) in column.floats.iter_mut().enumerate() {
                     let mapped = f(step, *value);
-                    *value = if is_absent(*value) { ABSENT } else { mapped };
+                    *value = if is_missing_value_marker(*value) { ABSENT } else { mapped };
                 }
                 if column.is_empty() { Ok(()) } else { sink(column) }
             })
@@ -237,7 +237,7 @@ impl Evaluator<'_> {
         self.map_float_samples(input, sink, |step, v| {
             // As with Go's `math.Min` and `math.Max`, clamping to a NaN bound yields NaN unless an
             // infinity determines the result.
-            if high[step] < low[step] { ABSENT } else { math::max(low[step], math::min(high[step], v)) }
+            if high[step] < low[step] { ABSENT } else { math::max_like_go(low[step], math::min_like_go(high[step], v)) }
         })
     }
 
@@ -266,7 +266,7 @@ impl Evaluator<'_> {
         })?;
 
         let labels = match &arg.kind {
-            Kind::Select(select) => super::labels::labels_for_absent(&select.matchers)?,
+            Kind::Select(select) => super::labels::result_labels_of_promql_absent(&select.matchers)?,
             _ => Labels::empty(),
         };
         let mut column = Column { labels, floats: missing, ..Column::default() };
@@ -289,7 +289,7 @@ impl Evaluator<'_> {
             match &arg.kind {
                 Kind::Select(_) if is_start && !self.ctx.features.use_start_timestamps => Ok(()),
                 Kind::Select(select) if !arg.evaluate_once => {
-                    self.evaluate_instant_selector_property(select, property, arg.span, &mut emit)
+                    self.evaluate_instant_selector_value_or_timestamp(select, property, arg.span, &mut emit)
                 }
                 _ if is_start => Ok(()),
                 _ => self.evaluate_vector_to_sink(arg, &mut |column| {

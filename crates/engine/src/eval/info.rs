@@ -67,7 +67,7 @@ pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
 }
 
 /// Returns the `@` time or offset at which an `info` call reads its info series.
-pub(crate) fn info_call_time_shift(call: &Call) -> TimeShift {
+pub(crate) fn time_modifiers_for_info_function(call: &Call) -> TimeShift {
     match call.args.first().map(Node::selector_evaluation_time) {
         Some(ReferenceTime::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
         Some(ReferenceTime::Before(offset)) => TimeShift { at: None, offset },
@@ -76,7 +76,7 @@ pub(crate) fn info_call_time_shift(call: &Call) -> TimeShift {
 }
 
 /// Returns the values of the `instance` and `job` labels of a series, in that order.
-fn identifying_label_values(labels: &Labels) -> [String; 2] {
+fn instance_and_job_label_values(labels: &Labels) -> [String; 2] {
     IDENTIFYING_LABELS.map(|name| labels.get(name).unwrap_or("").to_owned())
 }
 
@@ -85,7 +85,7 @@ impl Evaluator<'_> {
         let [base, ..] = call.args.as_slice() else {
             return Err(EvalError::Invalid("expected an argument in call to function \"info\"".into()));
         };
-        let shift = info_call_time_shift(call);
+        let shift = time_modifiers_for_info_function(call);
         let (name_matchers, data) = split_info_matchers(call)?;
         let data_matchers = DataLabelMatchers { matchers: data };
 
@@ -101,13 +101,13 @@ impl Evaluator<'_> {
             .list
             .iter()
             .filter(|c| !is_info(c))
-            .map(|c| identifying_label_values(&self.labels_after_name_removal(c)))
+            .map(|c| instance_and_job_label_values(&self.labels_after_name_removal(c)))
             .collect();
         let infos = self.read_info_series(&targets, &name_matchers, &data_matchers, shift)?;
 
         let mut by_target: HashMap<[String; 2], Vec<usize>> = HashMap::new();
         for (index, info) in infos.iter().enumerate() {
-            by_target.entry(identifying_label_values(&info.labels)).or_default().push(index);
+            by_target.entry(instance_and_job_label_values(&info.labels)).or_default().push(index);
         }
 
         let mut out = Columns::new(&self.ctx.budget);
@@ -118,7 +118,7 @@ impl Evaluator<'_> {
                 continue;
             }
             let candidates = by_target
-                .get(&identifying_label_values(&self.labels_after_name_removal(column)))
+                .get(&instance_and_job_label_values(&self.labels_after_name_removal(column)))
                 .map_or(&[][..], Vec::as_slice);
             self.add_info_labels(column, candidates, &infos, &data_matchers, &mut out)?;
         }
@@ -142,8 +142,9 @@ impl Evaluator<'_> {
             let mut values: Vec<&str> = targets.iter().map(|t| t[index].as_str()).collect();
             values.sort_unstable();
             values.dedup();
-            // With many values, a regex matcher for this label costs more than it saves: series of
-            // other targets are filtered out later anyway.
+            // Narrow the selection of info series by this label only if it has few values. With
+            // many, a regex matcher costs more than it saves, and series of other targets are
+            // filtered out later anyway.
             if values.len() == 1 {
                 matchers.push(Matcher::equal(*name, values[0]));
             } else if values.len() <= 200 {
@@ -203,8 +204,9 @@ impl Evaluator<'_> {
         Ok(infos)
     }
 
-    /// Adds info labels to one series and appends the result to `out`, as one column per distinct
-    /// set of info series.
+    /// Adds the labels of the matching info series to one input series, and appends the result to
+    /// `out`. If the matching info series change over time, appends one output series for each
+    /// distinct set of them.
     fn add_info_labels(
         &self,
         column: &Column,

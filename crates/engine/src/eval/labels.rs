@@ -1,9 +1,9 @@
-//! The PromQL functions `evaluate_label_replace` and `evaluate_label_join`, and the result labels of `absent`.
+//! The PromQL functions `label_replace` and `label_join`, and the result labels of `absent`.
 
 use model::{Labels, LabelsBuilder, MatchOp, Matcher};
 
 use super::name_removal::is_metadata_label;
-use super::sorting::string_argument;
+use super::sorting::promql_string_literal_value;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::Columns;
@@ -11,7 +11,7 @@ use crate::plan::Call;
 
 /// Returns the labels for the result of `absent`: those that the selector matches exactly once with
 /// `=`, except the metric name.
-pub(super) fn labels_for_absent(matchers: &[Matcher]) -> Result<Labels, EvalError> {
+pub(super) fn result_labels_of_promql_absent(matchers: &[Matcher]) -> Result<Labels, EvalError> {
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();
     for matcher in matchers.iter().filter(|m| !is_metadata_label(m.name())) {
@@ -68,10 +68,10 @@ fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, o
 
 impl Evaluator<'_> {
     pub(super) fn evaluate_label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
-        let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
+        let [vector, rest @ ..] = call.args.as_slice() else { return fail_with_invalid_string_arguments(call) };
+        let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
         let [destination, replacement, source_label, pattern] = texts[..] else {
-            return reject_string_arguments(call);
+            return fail_with_invalid_string_arguments(call);
         };
         let Ok(regex) = model::regex::Regex::compile_anchored(pattern) else {
             let text = format!("invalid regular expression in label_replace(): {pattern}");
@@ -94,10 +94,10 @@ impl Evaluator<'_> {
     }
 
     pub(super) fn evaluate_label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
-        let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
+        let [vector, rest @ ..] = call.args.as_slice() else { return fail_with_invalid_string_arguments(call) };
+        let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
         let [destination, separator, sources @ ..] = &texts[..] else {
-            return reject_string_arguments(call);
+            return fail_with_invalid_string_arguments(call);
         };
         if let Some(invalid) = sources.iter().find(|name| name.is_empty()) {
             return Err(EvalError::Execution(format!(
@@ -148,7 +148,7 @@ impl Evaluator<'_> {
     }
 }
 
-fn reject_string_arguments(call: &Call) -> Result<(), EvalError> {
+fn fail_with_invalid_string_arguments(call: &Call) -> Result<(), EvalError> {
     let bytes = call.args.iter().find_map(|arg| match &arg.kind {
         crate::plan::Kind::Bytes(bytes) => Some(promql::quote::quote_bytes(bytes)),
         _ => None,

@@ -256,7 +256,7 @@ impl Join<'_, '_> {
                     &self.eval.labels_after_name_removal(r),
                 );
                 let (column, hits) = self.apply_binary_op_to_series_pair(l, r, labels, !is_single_match);
-                self.mark_steps_rejecting_duplicate_matches(
+                self.record_matched_steps_or_fail_on_duplicate(
                     &mut matched,
                     &mut matched_by_labels,
                     &column,
@@ -272,7 +272,7 @@ impl Join<'_, '_> {
                 (0..steps).filter(|step| needs_fill(*step)).for_each(|step| filler.floats[step] = fill);
                 let result = self.joined_series_labels(&labels, &filler.labels);
                 let (column, hits) = self.apply_binary_op_to_series_pair(l, &filler, result, true);
-                self.mark_steps_rejecting_duplicate_matches(
+                self.record_matched_steps_or_fail_on_duplicate(
                     &mut matched,
                     &mut matched_by_labels,
                     &column,
@@ -312,8 +312,8 @@ impl Join<'_, '_> {
             (0..steps).map(|step| many.list.iter().any(|column| column.has_value(step))).collect()
         });
 
-        // If this evaluator sees only a subset of the series, another node may have a series on the
-        // "many" side at any step, so all steps are checked.
+        // Check every step for duplicates on the "one" side of the join if this node evaluates only
+        // a subset of the series: another node may have a series on the "many" side at any step.
         let check_all_steps =
             self.fill_one.is_some() || self.fill_many.is_some() || self.eval.sees_only_series_subset;
         for step in (0..steps).filter(|step| many_has_value[*step] || check_all_steps) {
@@ -338,7 +338,7 @@ impl Join<'_, '_> {
 
     /// Records the steps at which a pair of series matched. Fails if an earlier pair of the same
     /// match group has a conflicting match at one of these steps.
-    fn mark_steps_rejecting_duplicate_matches(
+    fn record_matched_steps_or_fail_on_duplicate(
         &self,
         matched: &mut [bool],
         matched_by_labels: &mut HashMap<Labels, Vec<bool>>,

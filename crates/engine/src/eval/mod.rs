@@ -26,7 +26,7 @@ mod split;
 mod topk;
 
 pub use info::info_name_matchers;
-pub(crate) use info::{info_call_time_shift, info_matchers};
+pub(crate) use info::{time_modifiers_for_info_function, info_matchers};
 pub(crate) use ranges::subquery_evaluation_steps;
 pub(crate) use remote_results::{RemoteResult, RemoteResults};
 pub(crate) use select::SelectOptions;
@@ -39,7 +39,7 @@ use promql::ast::ValueType;
 
 use crate::annotations::Annotations;
 use crate::column::{Column, Columns};
-use crate::distribute::shardable::is_shardable;
+use crate::distribute::shardable::can_evaluate_expr_per_shard;
 use crate::plan::{Kind, Node};
 use crate::value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 use crate::{EvalContext, EvalError};
@@ -201,20 +201,20 @@ impl<'a> Evaluator<'a> {
 
         // A result series takes twice the memory of the column (one value per step) that it is
         // built from, but each column is freed as soon as it is converted.
-        let columns = self.collect_result_series(node)?.into_charged_columns();
+        let columns = self.collect_result_series(node)?.into_vec_keeping_memory_reserved();
         let mut matrix = Vec::with_capacity(columns.len());
         for column in columns {
             let mut series = Series { labels: column.labels.clone(), ..Series::default() };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());
                 let present =
-                    step_times(self.grid).zip(&column.floats).filter(|(_, v)| !crate::column::is_absent(**v));
+                    step_times(self.grid).zip(&column.floats).filter(|(_, v)| !crate::column::is_missing_value_marker(**v));
                 series.floats.extend(present.map(|(timestamp, value)| Point { timestamp, value: *value }));
             }
             for (step, timestamp) in step_times(self.grid).enumerate().take(column.histograms.len()) {
                 if let Some(histogram) = column.histogram_at(step) {
                     series.histograms.push(HistogramPoint { timestamp, histogram: histogram.clone() });
-                } else if !crate::column::is_absent(column.floats[step]) {
+                } else if !crate::column::is_missing_value_marker(column.floats[step]) {
                     series.floats.push(Point { timestamp, value: column.floats[step] });
                 }
             }
@@ -253,7 +253,7 @@ impl<'a> Evaluator<'a> {
             any_name_dropped = true;
         }
 
-        if self.ctx.is_instant && sorting::has_significant_order(node) {
+        if self.ctx.is_instant && sorting::expression_returns_sorted_series(node) {
             return if any_name_dropped { self.merge_equal_label_sets(columns) } else { Ok(columns) };
         }
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
@@ -266,7 +266,7 @@ impl<'a> Evaluator<'a> {
     /// Evaluates a vector and collects all its columns.
     pub(crate) fn evaluate_and_collect_vector(&self, node: &Node) -> Result<Columns, EvalError> {
         self.evaluate_by_shard(
-            || is_shardable(node),
+            || can_evaluate_expr_per_shard(node),
             |ctx| Columns::new(&ctx.budget),
             |eval, columns| {
                 eval.evaluate_vector_to_sink(node, &mut |column| Ok(columns.push(std::mem::take(column))?))
@@ -310,7 +310,7 @@ impl<'a> Evaluator<'a> {
             Kind::Negate(inner) => self.evaluate_merging_duplicate_label_sets(inner, sink, |sink| {
                 self.evaluate_vector_to_sink(inner, &mut |column| {
                     column.drop_name = true;
-                    operators::negate_column(column);
+                    operators::negate_series_values(column);
                     sink(column)
                 })
             }),

@@ -131,7 +131,7 @@ impl Evaluator<'_> {
                     seen.insert(column.labels.clone(), merged.list.len());
                     merged.push(column)?;
                 }
-                Some(index) => merge_step_values_into(&mut merged.list[*index], &column)?,
+                Some(index) => merge_non_overlapping_result_series(&mut merged.list[*index], &column)?,
             }
         }
         Ok(merged)
@@ -139,7 +139,7 @@ impl Evaluator<'_> {
 }
 
 /// Copies the values of `from` into `into`. Fails if both have a value at the same step.
-fn merge_step_values_into(into: &mut Column, from: &Column) -> Result<(), EvalError> {
+fn merge_non_overlapping_result_series(into: &mut Column, from: &Column) -> Result<(), EvalError> {
     if from
         .first_step_with_value()
         .is_some_and(|first| into.first_step_with_value().is_none_or(|f| first < f))

@@ -8,12 +8,12 @@ use promql::ast::{BinaryOp, Span};
 use super::Evaluator;
 use crate::EvalError;
 use crate::annotations::Operation;
-use crate::column::{ABSENT, Cell, Column, is_absent};
+use crate::column::{ABSENT, Cell, Column, is_missing_value_marker};
 use crate::histogram::{
     add_histogram, compact_histogram, divide_histogram, histograms_equal, multiply_histogram,
     subtract_histogram, trim_histogram,
 };
-use crate::math::pow;
+use crate::math::pow_like_go;
 
 /// Returns the PromQL symbol of the operator.
 pub(super) fn operator_symbol(op: BinaryOp) -> &'static str {
@@ -132,7 +132,7 @@ pub(super) fn apply_binary_op_to_floats(
     }
     arithmetic!(op, run, {
         for (l, r) in lhs.iter_mut().zip(rhs) {
-            if is_absent(*l) || is_absent(*r) {
+            if is_missing_value_marker(*l) || is_missing_value_marker(*r) {
                 *l = ABSENT;
                 continue;
             }
@@ -148,8 +148,8 @@ pub(super) fn apply_binary_op_to_floats(
 }
 
 /// Negates all floats and histograms of `column`.
-pub(super) fn negate_column(column: &mut Column) {
-    for value in column.floats.iter_mut().filter(|v| !is_absent(**v)) {
+pub(super) fn negate_series_values(column: &mut Column) {
+    for value in column.floats.iter_mut().filter(|v| !is_missing_value_marker(**v)) {
         *value = -*value;
     }
     for histogram in column.histograms.iter_mut().flatten() {

@@ -116,7 +116,8 @@ impl Evaluator<'_> {
                 let Some(grid) = self.subquery_evaluation_steps(sub) else { return Ok(()) };
                 self.with_grid(grid).evaluate_vector_to_sink(&sub.inner, &mut |column| {
                     state.samples.load_samples_from_subquery_result(column, grid);
-                    // Annotations must not mention a metric name that was dropped.
+                    // Pass the labels without a dropped metric name, so that PromQL warnings and
+                    // infos do not mention it.
                     self.evaluate_range_function_at_all_steps(
                         &mut state,
                         &self.labels_after_name_removal(column),
@@ -183,8 +184,8 @@ impl Evaluator<'_> {
         let floats = series.timestamps.iter().map(|time| (*time, 1));
         let histograms =
             series.histograms.iter().map(|point| (point.time, histogram_sample_weight(&point.value)));
-        // Floats and histograms get separate prefix sums, because each list is sorted by time but
-        // their concatenation is not.
+        // Count float and histogram samples in separate passes: the binary search for each window
+        // needs samples sorted by time, which each list is but their concatenation is not.
         for samples in [floats.collect::<Vec<(i64, u64)>>(), histograms.collect()] {
             let prefix_sums: Vec<u64> = std::iter::once(0)
                 .chain(samples.iter().scan(0, |sum, (_, weight)| {
@@ -331,7 +332,7 @@ impl Evaluator<'_> {
             if !params.is_empty() {
                 step_params.clear();
                 step_params.extend(params.iter().map(|p| p[step]));
-                validate_scalar_arguments(*func, step_params)?;
+                validate_range_function_scalar_args(*func, step_params)?;
             }
 
             match func.evaluate_window(&window, step_params, &mut site) {
@@ -427,7 +428,7 @@ impl Evaluator<'_> {
                     mark_present(&samples);
                     Ok(())
                 })?;
-                super::labels::labels_for_absent(&select.matchers)?
+                super::labels::result_labels_of_promql_absent(&select.matchers)?
             }
             Kind::Subquery(sub) => {
                 if let Some(grid) = self.subquery_evaluation_steps(sub) {
@@ -460,8 +461,8 @@ pub(crate) fn subquery_evaluation_steps(sub: &SubqueryNode, grid: StepGrid) -> O
     (start <= end).then(|| StepGrid::for_range_query(start, end, sub.step))
 }
 
-/// Fails if a scalar argument is outside the function's valid range.
-fn validate_scalar_arguments(func: RangeFn, params: &[f64]) -> Result<(), EvalError> {
+/// Fails if a scalar argument of a PromQL range function is outside its valid range.
+fn validate_range_function_scalar_args(func: RangeFn, params: &[f64]) -> Result<(), EvalError> {
     if func == RangeFn::DoubleExponentialSmoothing {
         for (name, symbol, value) in [("smoothing", "sf", params[0]), ("trend", "tf", params[1])] {
             if value <= 0.0 || value >= 1.0 {

@@ -1,5 +1,5 @@
-//! Results of query parts (subexpressions) that were evaluated on other nodes. Their columns and
-//! aggregation groups replace a local evaluation.
+//! Results of query parts (subexpressions) that were evaluated on other nodes. Their series and
+//! aggregation groups take the place of a local evaluation.
 
 use std::cell::RefCell;
 
@@ -43,7 +43,7 @@ impl Evaluator<'_> {
 
         match (result, &node.kind) {
             (RemoteResult::Groups(groups), Kind::Aggregate(aggregation)) => {
-                self.finish_aggregation(aggregation, groups, sink)
+                self.emit_final_aggregation_values(aggregation, groups, sink)
             }
             (RemoteResult::Columns(columns), Kind::Aggregate(aggregation))
                 if aggregation.op != AggregateOp::LimitRatio =>

@@ -9,11 +9,11 @@ use promql::ast::{Extended, Span};
 use super::{Evaluator, Sink, step_times};
 use crate::EvalError;
 use crate::annotations::Annotations;
-use crate::column::{Column, histogram_bytes, is_absent};
+use crate::column::{Column, histogram_bytes, is_missing_value_marker};
 use crate::histogram::is_counter_reset;
 use crate::plan::Select;
 use crate::steps::StepCounts;
-use crate::window::{TimedHistogram, interpolate, interpolate_histograms};
+use crate::window::{TimedHistogram, interpolate_between_float_samples, interpolate_histograms};
 
 /// Which property of a sample (value, timestamp or start timestamp) an instant selector yields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,8 @@ pub(crate) struct SelectOptions<'a> {
     pub(super) labels: Option<&'a Arc<[String]>>,
     /// A callback that is given the amount of work done for each series read, measured in samples.
     pub(super) progress: Option<&'a dyn Fn(u64)>,
-    /// Whether per-shard evaluation was already used or attempted for an enclosing expression.
+    /// Whether the engine has already tried to distribute an enclosing PromQL expression over the
+    /// shards, successfully or not.
     pub(super) sharding_attempted: bool,
 }
 
@@ -50,12 +51,12 @@ impl Evaluator<'_> {
         range: TimeRange,
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected_series(matchers, range, (false, None), each)
+        self.read_series_with_projection_hints(matchers, range, (false, None), each)
     }
 
     /// Calls `each` for every matching series, and passes the storage hints on which labels and
     /// samples are needed. With `newest_only`, the last sample of each series suffices.
-    fn read_projected_series(
+    fn read_series_with_projection_hints(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
@@ -104,7 +105,7 @@ impl Evaluator<'_> {
         (newest_only, windows): (bool, Option<Windows>),
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected_series(
+        self.read_series_with_projection_hints(
             &select.matchers,
             range,
             (newest_only && !select.histogram_stats_only, windows),
@@ -124,11 +125,11 @@ impl Evaluator<'_> {
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        self.evaluate_instant_selector_property(select, SampleProperty::Value, span, sink)
+        self.evaluate_instant_selector_value_or_timestamp(select, SampleProperty::Value, span, sink)
     }
 
     /// Evaluates an instant selector, with `property` of each sample as the value.
-    pub(super) fn evaluate_instant_selector_property(
+    pub(super) fn evaluate_instant_selector_value_or_timestamp(
         &self,
         select: &Select,
         property: SampleProperty,
@@ -151,7 +152,7 @@ impl Evaluator<'_> {
                     self.fill_column_with_smoothed_samples(select, data, &mut column, annotations, span)
                 });
             } else {
-                self.fill_column_with_latest_samples(select, data, property, &mut column);
+                self.fill_steps_with_latest_sample_in_lookback(select, data, property, &mut column);
             }
 
             if let Some(counts) = self.per_step_sample_counts() {
@@ -170,7 +171,7 @@ impl Evaluator<'_> {
         self.ctx.step_counts.as_deref().filter(|counts| counts.step_grid() == self.grid)
     }
 
-    fn fill_column_with_latest_samples(
+    fn fill_steps_with_latest_sample_in_lookback(
         &self,
         select: &Select,
         data: &SeriesData,
@@ -256,7 +257,7 @@ impl Evaluator<'_> {
                 if !h.is_stale() {
                     histograms.push(TimedHistogram { time: *time, value: Arc::clone(h) });
                 }
-            } else if !is_absent(*value) {
+            } else if !is_missing_value_marker(*value) {
                 floats.push((*time, *value));
             }
         }
@@ -265,8 +266,8 @@ impl Evaluator<'_> {
             let time = select.time.evaluation_time_for_step(time);
             let after = time.saturating_sub(lookback);
             let until = time.saturating_add(lookback);
-            let near_floats = slice_by_time(&floats, after, until, |p| p.0);
-            let near_histograms = slice_by_time(&histograms, after, until, |p| p.time);
+            let near_floats = slice_items_in_time_range(&floats, after, until, |p| p.0);
+            let near_histograms = slice_items_in_time_range(&histograms, after, until, |p| p.time);
 
             match (near_floats.is_empty(), near_histograms.is_empty()) {
                 (true, true) => {}
@@ -278,7 +279,7 @@ impl Evaluator<'_> {
                     match (next.checked_sub(1).map(|index| near_floats[index]), near_floats.get(next)) {
                         (_, Some(exact)) if exact.0 == time => column.floats[step] = exact.1,
                         (Some(before), Some(after)) => {
-                            column.floats[step] = interpolate(before, *after, time, false);
+                            column.floats[step] = interpolate_between_float_samples(before, *after, time, false);
                         }
                         (Some(before), None) => column.floats[step] = before.1,
                         (None, _) => {}
@@ -316,7 +317,7 @@ fn fill_reset_hints(data: &mut SeriesData) {
 
 /// Returns the slice of `items`, which are sorted by time, whose times are in the range
 /// `(after, until]`.
-fn slice_by_time<T>(items: &[T], after: i64, until: i64, time: impl Fn(&T) -> i64) -> &[T] {
+fn slice_items_in_time_range<T>(items: &[T], after: i64, until: i64, time: impl Fn(&T) -> i64) -> &[T] {
     let from = items.partition_point(|p| time(p) <= after);
     let to = items.partition_point(|p| time(p) <= until);
     &items[from..to.max(from)]

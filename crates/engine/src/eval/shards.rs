@@ -10,11 +10,11 @@ use super::{Evaluator, SelectOptions, TypeLabels};
 use crate::annotations::Annotations;
 use crate::{EvalContext, EvalError};
 
-/// The amount of work, in samples, after which more threads are requested. It takes several times
-/// as long as starting a thread.
+/// The number of samples that a query thread processes before more threads are requested.
+/// Processing them takes several times as long as starting a thread.
 const MIN_WORK_FOR_MORE_THREADS: u64 = 8_192;
 
-/// The result of one thread over the shards that it evaluated.
+/// The query result that one thread has accumulated over the shards that it evaluated.
 struct ThreadResult<T> {
     value: T,
     annotations: RefCell<Annotations>,
@@ -24,7 +24,8 @@ struct ThreadResult<T> {
 }
 
 impl Evaluator<'_> {
-    /// Creates an accumulator with `new` and calls `fill` to add the series to it.
+    /// Accumulates the series of a query into one value: `new` creates an accumulator, and `fill`
+    /// adds the series to it.
     ///
     /// If `can_split` returns true, `fill` runs once per storage shard, with one accumulator per
     /// thread, and `merge` combines the accumulators.
@@ -57,10 +58,12 @@ impl Evaluator<'_> {
         Ok(merged)
     }
 
-    /// Runs `fill` on each shard and returns the result of each thread.
+    /// Runs `fill` on the storage shards in parallel, to add their series to one accumulator per
+    /// thread, and returns these.
     ///
-    /// Returns no results if the storage has no shards or a shard has an evaluation error, because
-    /// only all series together determine which error there is, if any.
+    /// Returns an empty list, so that the caller evaluates all series in one pass, if the storage
+    /// has no shards or a shard has an evaluation error. Only all series together determine which
+    /// error there is, if any.
     #[inline(never)]
     fn accumulate_shards_in_parallel<T: Send>(
         &self,
@@ -119,8 +122,8 @@ impl Evaluator<'_> {
                 self.type_labels.set(TypeLabels::Seen);
                 Err(error)
             }
-            // The memory limit was exceeded. Each thread holds its own groups and storage pages, so
-            // a retry on a single thread may still fit.
+            // The query exceeded its memory limit. Each thread holds its own aggregation groups and
+            // storage pages, so a retry on a single thread may still fit.
             Some(EvalError::Source(failure)) if failure.code == model::Code::TooMany && results.len() > 1 => {
                 Ok(Vec::new())
             }

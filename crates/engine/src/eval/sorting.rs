@@ -1,5 +1,5 @@
-//! `stream_sorted`, `sort_desc`, `sort_by_label` and `sort_by_label_desc`, which only reorder an instant
-//! vector.
+//! The PromQL functions `sort`, `sort_desc`, `sort_by_label` and `sort_by_label_desc`, which only
+//! reorder an instant vector.
 
 use std::cmp::Ordering;
 
@@ -8,18 +8,18 @@ use promql::functions::Action;
 
 use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::column::is_absent;
+use crate::column::is_missing_value_marker;
 use crate::plan::{Call, Kind, Node};
 
 /// Whether the order of the series that `node` returns is significant.
-pub(super) fn has_significant_order(node: &Node) -> bool {
+pub(super) fn expression_returns_sorted_series(node: &Node) -> bool {
     match &node.kind {
         Kind::Call(call) => {
             use Action::{Sort, SortByLabel, SortByLabelDesc, SortDesc};
             matches!(call.function.action, Sort | SortDesc | SortByLabel | SortByLabelDesc)
         }
         Kind::Aggregate(aggregation) => matches!(aggregation.op, AggregateOp::Topk | AggregateOp::Bottomk),
-        Kind::Plus(inner) | Kind::Negate(inner) => has_significant_order(inner),
+        Kind::Plus(inner) | Kind::Negate(inner) => expression_returns_sorted_series(inner),
         _ => false,
     }
 }
@@ -35,8 +35,8 @@ pub(super) enum SortKey {
 
 /// Compares strings in natural order: runs of digits as numbers, and the rest as text.
 fn compare_natural(a: &str, b: &str) -> Ordering {
-    let mut left = split_digit_runs(a);
-    let mut right = split_digit_runs(b);
+    let mut left = split_into_digit_and_non_digit_runs(a);
+    let mut right = split_into_digit_and_non_digit_runs(b);
     loop {
         match (left.next(), right.next()) {
             (None, None) => return Ordering::Equal,
@@ -56,7 +56,7 @@ fn compare_natural(a: &str, b: &str) -> Ordering {
 }
 
 /// Splits `text` into maximal runs of digits and of other characters.
-fn split_digit_runs(text: &str) -> impl Iterator<Item = &str> {
+fn split_into_digit_and_non_digit_runs(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = text;
     std::iter::from_fn(move || {
         let starts_with_digit = rest.chars().next()?.is_ascii_digit();
@@ -99,7 +99,7 @@ impl Evaluator<'_> {
                 if descending { order.reverse() } else { order }
             });
         } else if self.num_steps() == 1 {
-            let names: Vec<&str> = call.args[1..].iter().filter_map(string_argument).collect();
+            let names: Vec<&str> = call.args[1..].iter().filter_map(promql_string_literal_value).collect();
             columns.list.sort_by(|a, b| {
                 let a = self.labels_after_name_removal(a);
                 let b = self.labels_after_name_removal(b);
@@ -113,13 +113,13 @@ impl Evaluator<'_> {
             });
         }
 
-        debug_assert!(columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_absent(*v))));
+        debug_assert!(columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_missing_value_marker(*v))));
         columns.list.iter_mut().try_for_each(sink)
     }
 }
 
 /// Returns the value of a string argument.
-pub(super) fn string_argument(node: &Node) -> Option<&str> {
+pub(super) fn promql_string_literal_value(node: &Node) -> Option<&str> {
     match &node.kind {
         Kind::Text(text) => Some(text),
         _ => None,

@@ -1,4 +1,5 @@
-//! The input samples of range functions, from a stored series or from a subquery's column.
+//! The input samples of PromQL range functions, taken from a stored series or from one result
+//! series of a subquery.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use model::histogram::ResetHint;
 use model::seam::SeriesData;
 
 use super::step_times;
-use crate::column::{Column, is_absent};
+use crate::column::{Column, is_missing_value_marker};
 use crate::window::TimedHistogram;
 
 /// The samples of a series, with floats and histograms separated and without staleness markers.
@@ -18,19 +19,21 @@ pub(super) struct SplitSamples {
     pub(super) start_timestamps: Vec<i64>,
     pub(super) histograms: Vec<TimedHistogram>,
     pub(super) histogram_starts: Vec<i64>,
-    /// Where the storage left out samples, and how many. See [`SeriesData::omitted`].
+    /// The runs of non-decreasing float samples that storage left out because computing an increase
+    /// does not need them, with their lengths. See [`SeriesData::omitted`].
     pub(super) omitted: Vec<(i64, usize)>,
 }
 
 impl SplitSamples {
-    /// Takes the samples out of `data`. Buffers are swapped, so that `data` can reuse the old ones.
+    /// Moves the samples out of the series `data`. The vectors are swapped rather than copied, so
+    /// that `data` can reuse the old allocations.
     pub(super) fn take_samples_from_series(&mut self, data: &mut SeriesData, with_starts: bool) {
         self.histograms.clear();
         self.histogram_starts.clear();
         self.start_timestamps.clear();
         std::mem::swap(&mut self.omitted, &mut data.omitted);
 
-        if data.histograms.is_empty() && !data.values.iter().fold(false, |any, v| any | is_absent(*v)) {
+        if data.histograms.is_empty() && !data.values.iter().fold(false, |any, v| any | is_missing_value_marker(*v)) {
             std::mem::swap(&mut self.timestamps, &mut data.timestamps);
             std::mem::swap(&mut self.values, &mut data.values);
             if with_starts {
@@ -51,7 +54,7 @@ impl SplitSamples {
                         self.histogram_starts.push(data.starts[index]);
                     }
                 }
-            } else if !is_absent(*value) {
+            } else if !is_missing_value_marker(*value) {
                 self.timestamps.push(*time);
                 self.values.push(*value);
                 if with_starts {
@@ -61,7 +64,7 @@ impl SplitSamples {
         }
     }
 
-    /// Loads the values of a subquery's column as samples.
+    /// Loads the values of one result series of a subquery as samples.
     pub(super) fn load_samples_from_subquery_result(&mut self, column: &Column, grid: StepGrid) {
         *self = Self {
             timestamps: std::mem::take(&mut self.timestamps),
@@ -73,7 +76,8 @@ impl SplitSamples {
 
         for (step, time) in step_times(grid).enumerate() {
             if let Some(h) = column.histogram_at(step) {
-                // Reset hints refer to the preceding sample, which the subquery may have skipped.
+                // A histogram's counter reset hint is relative to the preceding stored sample. The
+                // subquery may have skipped that sample, so the hint becomes unknown.
                 let value = match h.reset_hint {
                     ResetHint::Reset | ResetHint::NotReset => {
                         let mut h = (**h).clone();
@@ -83,7 +87,7 @@ impl SplitSamples {
                     ResetHint::Unknown | ResetHint::Gauge => Arc::clone(h),
                 };
                 self.histograms.push(TimedHistogram { time, value });
-            } else if !is_absent(column.floats[step]) {
+            } else if !is_missing_value_marker(column.floats[step]) {
                 self.timestamps.push(time);
                 self.values.push(column.floats[step]);
             }

@@ -12,9 +12,9 @@ use super::meter::Meter;
 use super::name_removal::without_metadata_labels;
 use super::{Evaluator, Sink};
 use crate::EvalError;
-use crate::column::{ABSENT, Column, Columns, is_absent};
+use crate::column::{ABSENT, Column, Columns, is_missing_value_marker};
 use crate::plan::AggregateNode;
-use model::number::format_float_g as general;
+use model::number::format_float_in_go_g_format as general;
 
 /// Maps a series to a value between 0 and 1, using Prometheus's hash of its labels.
 fn label_hash_ratio(labels: &Labels) -> f64 {
@@ -59,7 +59,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Evaluates `topk`, `bottomk`, `limitk` or `limit_ratio` over the columns that `candidates`
+    /// Evaluates `topk`, `bottomk`, `limitk` or `limit_ratio` over the series that `candidates`
     /// returns. The candidates are evaluated even if nothing will be selected, because their errors
     /// and annotations must still be reported.
     pub(super) fn evaluate_topk_like_over_candidates(
@@ -112,8 +112,8 @@ impl Evaluator<'_> {
             retain_top_k_candidates(aggregation.op, *k as usize, &mut columns.list);
         }
 
-        // Which series are selected depends on their labels, so first remove the metric names that
-        // are marked as dropped, whether or not columns with equal labels were merged.
+        // Which series the aggregation selects depends on their labels, so first remove the metric
+        // names that are marked as dropped, whether or not series with equal labels were merged.
         if !self.is_metric_name_removal_delayed() {
             for column in columns.list.iter_mut().filter(|column| column.drop_name) {
                 column.labels = without_metadata_labels(&column.labels);
@@ -127,7 +127,7 @@ impl Evaluator<'_> {
         for members in &groups {
             self.ctx.budget.check_cancellation_and_limits()?;
             match aggregation.op {
-                AggregateOp::LimitRatio => select_limit_ratio(members, &params, &columns.list, &mut kept),
+                AggregateOp::LimitRatio => select_series_for_limit_ratio(members, &params, &columns.list, &mut kept),
                 AggregateOp::Limitk => select_limitk(members, &params, &columns.list, &mut kept),
                 _ => self.select_top_or_bottom_k(
                     aggregation.op,
@@ -152,7 +152,8 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Returns the column indices of each group, with the groups ordered by their labels.
+    /// Returns, for each aggregation group, the indices of its series in `columns`. The groups are
+    /// ordered by their labels.
     fn group_column_indices(&self, aggregation: &AggregateNode, columns: &[Column]) -> Vec<Vec<usize>> {
         let grouping = Grouping::from_aggregation(aggregation);
         let mut index_by_key: HashMap<Vec<u8>, usize> = HashMap::new();
@@ -203,7 +204,7 @@ impl Evaluator<'_> {
             // The caller has checked that `k` fits into an i64.
             let k = (*k as i64).clamp(0, members.len() as i64) as usize;
             candidates.clear();
-            candidates.extend(members.iter().filter(|index| !is_absent(columns[**index].floats[step])));
+            candidates.extend(members.iter().filter(|index| !is_missing_value_marker(columns[**index].floats[step])));
             if k == 0 {
                 continue;
             }
@@ -224,7 +225,7 @@ impl Evaluator<'_> {
             }
 
             for index in &candidates {
-                copy_value_at_step(&mut kept[*index], &columns[*index], step);
+                copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
         Ok(())
@@ -234,17 +235,17 @@ impl Evaluator<'_> {
 /// For `topk` or `bottomk` with a single group and step, removes the float series that are
 /// outranked by `k` others, so that their labels need no processing. `k` must be at least 1.
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
-    let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_absent(*v)).collect();
+    let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_missing_value_marker(*v)).collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
         let (_, kth, _) =
             values.select_nth_unstable_by(k - 1, |a, b| compare_for_topk_or_bottomk(op, *a, *b));
         columns
-            .retain(|c| is_absent(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le());
+            .retain(|c| is_missing_value_marker(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le());
     }
 }
 
 /// Copies the value of `from` at `step` into the output column, creating it if needed.
-fn copy_value_at_step(kept: &mut Option<Column>, from: &Column, step: usize) {
+fn copy_series_value_at_step(kept: &mut Option<Column>, from: &Column, step: usize) {
     let column = kept.get_or_insert_with(|| Column {
         drop_name: from.drop_name,
         ..Column::new_empty(from.labels.clone(), from.floats.len())
@@ -258,20 +259,20 @@ fn select_limitk(members: &[usize], params: &[f64], columns: &[Column], kept: &m
     for (step, k) in params.iter().enumerate() {
         let k = (*k as i64).clamp(0, members.len() as i64) as usize;
         for index in members.iter().filter(|index| columns[**index].has_value(step)).take(k) {
-            copy_value_at_step(&mut kept[*index], &columns[*index], step);
+            copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
         }
     }
 }
 
-fn select_limit_ratio(members: &[usize], params: &[f64], columns: &[Column], kept: &mut [Option<Column>]) {
+fn select_series_for_limit_ratio(members: &[usize], params: &[f64], columns: &[Column], kept: &mut [Option<Column>]) {
     for index in members {
         let hash_ratio = label_hash_ratio(&columns[*index].labels);
         for (step, limit) in params.iter().enumerate().filter(|(step, _)| columns[*index].has_value(*step)) {
             let limit = limit.clamp(-1.0, 1.0);
             if (limit > 0.0 && hash_ratio < limit) || (limit < 0.0 && hash_ratio >= 1.0 + limit) {
-                copy_value_at_step(&mut kept[*index], &columns[*index], step);
+                copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
     }
-    debug_assert!(is_absent(ABSENT), "new columns start out absent");
+    debug_assert!(is_missing_value_marker(ABSENT), "new columns start out absent");
 }

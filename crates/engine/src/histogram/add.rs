@@ -1,12 +1,12 @@
 //! Addition and subtraction of native histograms of different layouts.
 
 use model::Histogram;
-use model::histogram::{ResetHint, Span, exponential_bound};
+use model::histogram::{ResetHint, Span, exponential_bucket_upper_bound};
 
-use super::buckets::{LayoutBuilder, indexed_buckets, reduce_resolution};
-use super::custom_bounds;
+use super::buckets::{LayoutBuilder, iter_bucket_indexes_and_counts, merge_buckets_into_coarser_schema};
+use super::custom_bucket_bounds;
 use super::sum::CompensationTerms;
-use super::zero::widen_to_common_zero_bucket;
+use super::zero::reconcile_histogram_zero_buckets;
 use crate::kahan::compensated_add;
 
 /// The error for combining a histogram that has exponential buckets with one that has custom
@@ -46,14 +46,14 @@ fn add_or_subtract_histogram(
     h.integer = false;
     let mut outcome = AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
     if !h.has_custom_buckets() {
-        let (other_zero_count, _) = widen_to_common_zero_bucket(h, other, &mut None);
+        let (other_zero_count, _) = reconcile_histogram_zero_buckets(h, other, &mut None);
         h.zero_count += sign * other_zero_count;
     }
     h.count += sign * other.count;
     h.sum += sign * other.sum;
 
     if h.has_custom_buckets() {
-        if same_bounds(custom_bounds(h), custom_bounds(other)) {
+        if are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(other)) {
             add_buckets(
                 &mut h.positive_spans,
                 &mut h.positive_buckets,
@@ -74,14 +74,14 @@ fn add_or_subtract_histogram(
         std::cmp::Ordering::Less => {
             let to = other.schema;
             (h.positive_spans, h.positive_buckets) =
-                reduce_resolution(&h.positive_spans, &h.positive_buckets, h.schema, to);
+                merge_buckets_into_coarser_schema(&h.positive_spans, &h.positive_buckets, h.schema, to);
             (h.negative_spans, h.negative_buckets) =
-                reduce_resolution(&h.negative_spans, &h.negative_buckets, h.schema, to);
+                merge_buckets_into_coarser_schema(&h.negative_spans, &h.negative_buckets, h.schema, to);
             h.schema = to;
             other
         }
         std::cmp::Ordering::Greater => {
-            coarse = super::copy_to_schema(other, h.schema);
+            coarse = super::copy_histogram_to_coarser_schema(other, h.schema);
             &coarse
         }
         std::cmp::Ordering::Equal => other,
@@ -89,7 +89,7 @@ fn add_or_subtract_histogram(
 
     let schema = h.schema;
     let threshold = h.zero_threshold;
-    let in_zero_bucket = |index: i32| exponential_bound(index, schema) <= threshold;
+    let in_zero_bucket = |index: i32| exponential_bucket_upper_bound(index, schema) <= threshold;
     add_buckets(
         &mut h.positive_spans,
         &mut h.positive_buckets,
@@ -131,7 +131,7 @@ pub(super) fn merge_reset_hints(h: &mut Histogram, other: &Histogram) -> bool {
     }
 }
 
-pub(super) fn same_bounds(a: &[f64], b: &[f64]) -> bool {
+pub(super) fn are_bucket_bounds_equal(a: &[f64], b: &[f64]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(x, y)| x == y)
 }
 
@@ -145,7 +145,7 @@ fn add_buckets(
     sign: f64,
     skip: impl Fn(i32) -> bool,
 ) {
-    let Some((first, _)) = indexed_buckets(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else { return };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for (bucket, other) in buckets.iter_mut().zip(other_buckets) {
             *bucket += sign * other;
@@ -154,8 +154,8 @@ fn add_buckets(
     }
 
     let mut layout = LayoutBuilder::default();
-    let mut left = indexed_buckets(spans, buckets).peekable();
-    for (index, count) in indexed_buckets(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+    let mut left = iter_bucket_indexes_and_counts(spans, buckets).peekable();
+    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
         while let Some((own_index, value)) = left.next_if(|(next_index, _)| *next_index < index) {
             layout.push(own_index, value);
         }
@@ -179,12 +179,12 @@ pub(super) fn add_histogram_on_common_bucket_bounds(
     sign: f64,
     terms: &mut Option<CompensationTerms>,
 ) {
-    let common: Vec<f64> = intersect_bounds(custom_bounds(h), custom_bounds(other));
+    let common: Vec<f64> = intersect_bounds(custom_bucket_bounds(h), custom_bucket_bounds(other));
     let mut counts = vec![(0.0, 0.0); common.len() + 1];
     let mut accumulate =
         |spans: &[Span], buckets: &[f64], source_bounds: &[f64], sign: f64, terms: &[f64]| {
             let mut target = 0;
-            for (position, (index, count)) in indexed_buckets(spans, buckets).enumerate() {
+            for (position, (index, count)) in iter_bucket_indexes_and_counts(spans, buckets).enumerate() {
                 let upper = usize::try_from(index).ok().and_then(|i| source_bounds.get(i));
                 let slot = match upper {
                     None => common.len(),
@@ -203,8 +203,8 @@ pub(super) fn add_histogram_on_common_bucket_bounds(
         };
 
     let own_terms = terms.as_ref().map_or(&[][..], |t| &t.positive);
-    accumulate(&h.positive_spans, &h.positive_buckets, custom_bounds(h), 1.0, own_terms);
-    accumulate(&other.positive_spans, &other.positive_buckets, custom_bounds(other), sign, &[]);
+    accumulate(&h.positive_spans, &h.positive_buckets, custom_bucket_bounds(h), 1.0, own_terms);
+    accumulate(&other.positive_spans, &other.positive_buckets, custom_bucket_bounds(other), sign, &[]);
 
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::new();

@@ -1,9 +1,9 @@
 //! Buckets of a native histogram: their bounds, iteration over them, layouts as spans, change of resolution.
 
 use model::Histogram;
-use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span, exponential_bound};
+use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span, exponential_bucket_upper_bound};
 
-use super::custom_bounds;
+use super::custom_bucket_bounds;
 
 /// A bucket with its bounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -17,9 +17,9 @@ pub(crate) struct Bucket {
 
 /// Returns the upper bound of bucket `index`. For custom buckets, it is −Inf before the first bound
 /// and +Inf after the last.
-pub(super) fn upper_bound(index: i32, schema: i8, custom: &[f64]) -> f64 {
+pub(super) fn histogram_bucket_upper_bound(index: i32, schema: i8, custom: &[f64]) -> f64 {
     if schema != CUSTOM_BUCKETS_SCHEMA {
-        return exponential_bound(index, schema);
+        return exponential_bucket_upper_bound(index, schema);
     }
     match usize::try_from(index) {
         Err(_) => f64::NEG_INFINITY,
@@ -28,7 +28,7 @@ pub(super) fn upper_bound(index: i32, schema: i8, custom: &[f64]) -> f64 {
 }
 
 /// Iterates over the (index, count) pairs of the positive or negative buckets, ascending by index.
-pub(super) fn indexed_buckets<'a>(
+pub(super) fn iter_bucket_indexes_and_counts<'a>(
     spans: &'a [Span],
     buckets: &'a [f64],
 ) -> impl Iterator<Item = (i32, f64)> + 'a {
@@ -44,7 +44,7 @@ pub(super) fn indexed_buckets<'a>(
 }
 
 /// Returns the index that bucket `index` of schema `from` has in the coarser schema `to`.
-pub(super) fn index_in_coarser_schema(index: i32, from: i8, to: i8) -> i32 {
+pub(super) fn bucket_index_in_coarser_schema(index: i32, from: i8, to: i8) -> i32 {
     ((index.wrapping_sub(1)) >> (i32::from(from) - i32::from(to)).clamp(0, 31)).wrapping_add(1)
 }
 
@@ -71,11 +71,11 @@ impl LayoutBuilder {
 }
 
 /// Converts spans and buckets to the coarser schema `to`.
-pub(super) fn reduce_resolution(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<Span>, Vec<f64>) {
+pub(super) fn merge_buckets_into_coarser_schema(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<Span>, Vec<f64>) {
     let mut layout = LayoutBuilder::default();
     let mut last = None;
-    for (index, count) in indexed_buckets(spans, buckets) {
-        let index = index_in_coarser_schema(index, from, to);
+    for (index, count) in iter_bucket_indexes_and_counts(spans, buckets) {
+        let index = bucket_index_in_coarser_schema(index, from, to);
         match (last, layout.counts.last_mut()) {
             (Some(previous), Some(sum)) if previous == index => *sum += count,
             _ => layout.push(index, count),
@@ -87,14 +87,14 @@ pub(super) fn reduce_resolution(spans: &[Span], buckets: &[f64], from: i8, to: i
 
 /// Returns a copy of `h` in the exponential schema `to`, which must not be finer than the current
 /// one. Custom buckets are unchanged.
-pub(crate) fn copy_to_schema(h: &Histogram, to: i8) -> Histogram {
+pub(crate) fn copy_histogram_to_coarser_schema(h: &Histogram, to: i8) -> Histogram {
     if to >= h.schema || h.has_custom_buckets() {
         return h.clone();
     }
     let (positive_spans, positive_buckets) =
-        reduce_resolution(&h.positive_spans, &h.positive_buckets, h.schema, to);
+        merge_buckets_into_coarser_schema(&h.positive_spans, &h.positive_buckets, h.schema, to);
     let (negative_spans, negative_buckets) =
-        reduce_resolution(&h.negative_spans, &h.negative_buckets, h.schema, to);
+        merge_buckets_into_coarser_schema(&h.negative_spans, &h.negative_buckets, h.schema, to);
     Histogram {
         reset_hint: model::histogram::ResetHint::Unknown,
         schema: to,
@@ -108,11 +108,11 @@ pub(crate) fn copy_to_schema(h: &Histogram, to: i8) -> Histogram {
 
 /// Removes empty buckets and joins neighbouring spans.
 pub(crate) fn compact_histogram(h: &mut Histogram) {
-    compact_buckets(&mut h.positive_spans, &mut h.positive_buckets);
-    compact_buckets(&mut h.negative_spans, &mut h.negative_buckets);
+    remove_empty_histogram_buckets(&mut h.positive_spans, &mut h.positive_buckets);
+    remove_empty_histogram_buckets(&mut h.negative_spans, &mut h.negative_buckets);
 }
 
-fn compact_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
+fn remove_empty_histogram_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
     let is_compact = buckets.iter().all(|b| *b != 0.0)
         && spans.iter().all(|s| s.length > 0)
         && spans.iter().skip(1).all(|s| s.offset > 0);
@@ -121,7 +121,7 @@ fn compact_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
     }
 
     let mut layout = LayoutBuilder::default();
-    for (index, count) in indexed_buckets(spans, buckets) {
+    for (index, count) in iter_bucket_indexes_and_counts(spans, buckets) {
         if count != 0.0 {
             layout.push(index, count);
         }
@@ -131,11 +131,11 @@ fn compact_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
 }
 
 /// Iterates over the positive buckets in ascending order, including empty ones.
-pub(super) fn positive_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
+pub(super) fn iter_positive_histogram_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
     let custom = h.has_custom_buckets();
-    indexed_buckets(&h.positive_spans, &h.positive_buckets).map(move |(index, count)| {
-        let upper = upper_bound(index, h.schema, custom_bounds(h));
-        let lower = upper_bound(index.wrapping_sub(1), h.schema, custom_bounds(h));
+    iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).map(move |(index, count)| {
+        let upper = histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
+        let lower = histogram_bucket_upper_bound(index.wrapping_sub(1), h.schema, custom_bucket_bounds(h));
         if custom {
             Bucket { lower, upper, lower_inclusive: index == 0, upper_inclusive: true, count }
         } else {
@@ -145,15 +145,15 @@ pub(super) fn positive_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + 
 }
 
 /// Iterates over the negative buckets from the zero bucket downwards, including empty ones.
-pub(super) fn negative_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
-    indexed_buckets(&h.negative_spans, &h.negative_buckets).map(move |(index, count)| {
-        let lower = -upper_bound(index, h.schema, custom_bounds(h));
-        let upper = -upper_bound(index.wrapping_sub(1), h.schema, custom_bounds(h));
+pub(super) fn iter_negative_histogram_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
+    iter_bucket_indexes_and_counts(&h.negative_spans, &h.negative_buckets).map(move |(index, count)| {
+        let lower = -histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
+        let upper = -histogram_bucket_upper_bound(index.wrapping_sub(1), h.schema, custom_bucket_bounds(h));
         Bucket { lower, upper, lower_inclusive: lower < 0.0, upper_inclusive: upper > 0.0, count }
     })
 }
 
-pub(super) fn zero_bucket(h: &Histogram) -> Bucket {
+pub(super) fn zero_bucket_of_histogram(h: &Histogram) -> Bucket {
     Bucket {
         lower: -h.zero_threshold,
         upper: h.zero_threshold,
@@ -165,16 +165,16 @@ pub(super) fn zero_bucket(h: &Histogram) -> Bucket {
 
 /// Returns all buckets in ascending order. Bounds of buckets that overlap the zero bucket are
 /// clamped to the zero threshold.
-pub(crate) fn all_buckets(h: &Histogram) -> Vec<Bucket> {
+pub(crate) fn histogram_buckets_in_ascending_order(h: &Histogram) -> Vec<Bucket> {
     let threshold = h.zero_threshold;
     let mut buckets = Vec::with_capacity(h.positive_buckets.len() + h.negative_buckets.len() + 1);
-    buckets.extend(negative_buckets(h));
+    buckets.extend(iter_negative_histogram_buckets(h));
     buckets.reverse();
     if !h.has_custom_buckets() && h.zero_count > 0.0 {
-        buckets.push(zero_bucket(h));
+        buckets.push(zero_bucket_of_histogram(h));
     }
     let first_positive = buckets.len();
-    buckets.extend(positive_buckets(h));
+    buckets.extend(iter_positive_histogram_buckets(h));
 
     for (index, bucket) in buckets.iter_mut().enumerate() {
         if bucket.lower == -threshold && bucket.upper == threshold && index + 1 == first_positive {
@@ -191,7 +191,7 @@ pub(crate) fn all_buckets(h: &Histogram) -> Vec<Bucket> {
 
 /// Returns the fraction of a bucket's width at or below `value`, which must be strictly inside its
 /// finite bounds.
-pub(crate) fn bucket_fraction_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
+pub(crate) fn fraction_of_bucket_below_value(bucket: &Bucket, value: f64, linear: bool) -> f64 {
     if linear {
         return (value - bucket.lower) / (bucket.upper - bucket.lower);
     }

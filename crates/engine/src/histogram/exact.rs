@@ -11,11 +11,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span, exponential_bound};
+use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span, exponential_bucket_upper_bound};
 use model::{Failure, Histogram};
 
-use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
-use super::{add, custom_bounds};
+use super::buckets::{LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts};
+use super::{add, custom_bucket_bounds};
 use crate::encoding::{MAX_BUCKETS, Reader, Writer};
 use crate::sum::ExactSum;
 
@@ -65,7 +65,7 @@ impl BucketSums {
             self.buckets.iter_mut().zip(buckets).for_each(|(sum, b)| sum.add(*b));
             return;
         }
-        let other: Vec<(i32, ExactSum)> = indexed_buckets(spans, buckets)
+        let other: Vec<(i32, ExactSum)> = iter_bucket_indexes_and_counts(spans, buckets)
             .map(|(index, count)| (index, ExactSum::from_value(count)))
             .collect();
         self.merge_sums_by_bucket_index(other.iter().map(|(index, exact)| (*index, exact)));
@@ -81,7 +81,7 @@ impl BucketSums {
 
     fn sums_by_bucket_index(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
-        let indices: Vec<i32> = indexed_buckets(&self.spans, &placeholders).map(|(index, _)| index).collect();
+        let indices: Vec<i32> = iter_bucket_indexes_and_counts(&self.spans, &placeholders).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
@@ -140,8 +140,8 @@ impl LayoutSum {
     fn has_bucket_layout_of(&self, h: &Histogram) -> bool {
         self.schema == h.schema
             && self.zero_threshold.to_bits() == h.zero_threshold.to_bits()
-            && self.custom_bounds().len() == custom_bounds(h).len()
-            && self.custom_bounds().iter().zip(custom_bounds(h)).all(|(a, b)| a.to_bits() == b.to_bits())
+            && self.custom_bounds().len() == custom_bucket_bounds(h).len()
+            && self.custom_bounds().iter().zip(custom_bucket_bounds(h)).all(|(a, b)| a.to_bits() == b.to_bits())
     }
 }
 
@@ -221,7 +221,7 @@ impl ExactHistogram {
     pub(crate) fn has_mismatched_bounds(&self) -> bool {
         let mut customs = self.layouts.iter().filter(|l| l.has_custom_buckets());
         let Some(first) = customs.next() else { return false };
-        customs.any(|l| !add::same_bounds(l.custom_bounds(), first.custom_bounds()))
+        customs.any(|l| !add::are_bucket_bounds_equal(l.custom_bounds(), first.custom_bounds()))
     }
 
     /// Whether the added histograms include both a `Reset` and a `NotReset` counter reset hint.
@@ -298,8 +298,8 @@ impl ExactHistogram {
         (BucketSums::from_sums_by_bucket_index(by_index), BucketSums::default())
     }
 
-    /// Merges the exponential layouts into the coarsest schema and a common zero bucket, and stores
-    /// schema and threshold in `h`.
+    /// Merges the sums of histograms with different exponential bucket layouts into the coarsest
+    /// schema and a common zero bucket, and stores that schema and zero threshold in `h`.
     fn merge_exponential_bucket_layouts(
         &self,
         h: &mut Histogram,
@@ -325,8 +325,8 @@ impl ExactHistogram {
                 for (index, exact) in
                     layout.positive.sums_by_bucket_index().chain(layout.negative.sums_by_bucket_index())
                 {
-                    let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
-                    let upper = exponential_bound(index, layout.schema);
+                    let lower = exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
+                    let upper = exponential_bucket_upper_bound(index, layout.schema);
                     if lower < threshold && upper > threshold && exact.rounded_sum() != 0.0 {
                         threshold = upper;
                     }
@@ -342,11 +342,11 @@ impl ExactHistogram {
         for layout in &self.layouts {
             for (side, by_index) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
                 for (index, exact) in side.sums_by_bucket_index() {
-                    let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
+                    let lower = exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
                     if layout.zero_threshold < threshold && lower < threshold {
                         zero.merge(exact);
                     } else {
-                        let target = index_in_coarser_schema(index, layout.schema, h.schema);
+                        let target = bucket_index_in_coarser_schema(index, layout.schema, h.schema);
                         by_index.entry(target).or_insert_with(ExactSum::default).merge(exact);
                     }
                 }

@@ -15,7 +15,7 @@ mod trim;
 mod zero;
 
 pub(crate) use add::{AddOutcome, Incompatible, add_histogram, subtract_histogram};
-pub(crate) use buckets::{Bucket, all_buckets, bucket_fraction_below, compact_histogram, copy_to_schema};
+pub(crate) use buckets::{Bucket, histogram_buckets_in_ascending_order, fraction_of_bucket_below_value, compact_histogram, copy_histogram_to_coarser_schema};
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{histograms_equal, is_counter_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};
@@ -58,6 +58,6 @@ pub(crate) fn divide_histogram(h: &mut Histogram, divisor: f64) {
 }
 
 /// Returns the custom bucket boundaries; empty for exponential buckets.
-pub(crate) fn custom_bounds(h: &Histogram) -> &[f64] {
+pub(crate) fn custom_bucket_bounds(h: &Histogram) -> &[f64] {
     h.custom_values.as_deref().unwrap_or(&[])
 }

@@ -1,12 +1,12 @@
 //! Counter resets between native histograms, and equality of their data.
 
 use model::Histogram;
-use model::histogram::{ResetHint, Span, exponential_bound};
+use model::histogram::{ResetHint, Span, exponential_bucket_upper_bound};
 
-use super::add::same_bounds;
-use super::buckets::{index_in_coarser_schema, indexed_buckets, upper_bound};
-use super::custom_bounds;
-use super::zero::zero_count_for_threshold;
+use super::add::are_bucket_bounds_equal;
+use super::buckets::{bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts, histogram_bucket_upper_bound};
+use super::custom_bucket_bounds;
+use super::zero::zero_bucket_count_for_threshold;
 
 /// Whether there is a counter reset between `previous` and `h`. An explicit hint decides. Otherwise
 /// it is a reset if a count decreased, a populated bucket vanished, or the resolution increased.
@@ -24,7 +24,7 @@ pub(crate) fn is_counter_reset(h: &Histogram, previous: &Histogram) -> bool {
         if !previous.has_custom_buckets() {
             return true;
         }
-        if !same_bounds(custom_bounds(h), custom_bounds(previous)) {
+        if !are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(previous)) {
             return has_counter_reset_in_shared_buckets(h, previous);
         }
     }
@@ -32,7 +32,7 @@ pub(crate) fn is_counter_reset(h: &Histogram, previous: &Histogram) -> bool {
     if h.schema > previous.schema || h.zero_threshold < previous.zero_threshold {
         return true;
     }
-    let (previous_zero_count, threshold) = zero_count_for_threshold(previous, h.zero_threshold);
+    let (previous_zero_count, threshold) = zero_bucket_count_for_threshold(previous, h.zero_threshold);
     if threshold != h.zero_threshold || h.zero_count < previous_zero_count {
         return true;
     }
@@ -68,12 +68,12 @@ fn has_bucket_reset(
 
     let custom = h.has_custom_buckets();
     let is_outside_zero_bucket = |index: i32| {
-        custom || h.zero_threshold == 0.0 || exponential_bound(index, h.schema) > h.zero_threshold
+        custom || h.zero_threshold == 0.0 || exponential_bucket_upper_bound(index, h.schema) > h.zero_threshold
     };
-    let mut now = indexed_buckets(spans, buckets).peekable();
-    let mut before = indexed_buckets(previous_spans, previous_buckets)
+    let mut now = iter_bucket_indexes_and_counts(spans, buckets).peekable();
+    let mut before = iter_bucket_indexes_and_counts(previous_spans, previous_buckets)
         .map(|(index, count)| {
-            (if custom { index } else { index_in_coarser_schema(index, previous.schema, h.schema) }, count)
+            (if custom { index } else { bucket_index_in_coarser_schema(index, previous.schema, h.schema) }, count)
         })
         .peekable();
 
@@ -100,11 +100,11 @@ fn has_bucket_reset(
 
 /// Whether any bucket count decreased, compared on the custom bounds that both histograms have.
 fn has_counter_reset_in_shared_buckets(h: &Histogram, previous: &Histogram) -> bool {
-    let current_bounds = custom_bounds(h);
-    let previous_bounds = custom_bounds(previous);
-    let upper = |custom: &[f64], h: &Histogram, index: i32| upper_bound(index, h.schema, custom);
-    let mut now = indexed_buckets(&h.positive_spans, &h.positive_buckets).peekable();
-    let mut before = indexed_buckets(&previous.positive_spans, &previous.positive_buckets).peekable();
+    let current_bounds = custom_bucket_bounds(h);
+    let previous_bounds = custom_bucket_bounds(previous);
+    let upper = |custom: &[f64], h: &Histogram, index: i32| histogram_bucket_upper_bound(index, h.schema, custom);
+    let mut now = iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).peekable();
+    let mut before = iter_bucket_indexes_and_counts(&previous.positive_spans, &previous.positive_buckets).peekable();
     let common =
         current_bounds.iter().filter(|b| previous_bounds.contains(b)).copied().chain([f64::INFINITY]);
 
@@ -133,7 +133,7 @@ pub(crate) fn histograms_equal(a: &Histogram, b: &Histogram) -> bool {
     a.schema == b.schema
         && same_bits(a.count, b.count)
         && same_bits(a.sum, b.sum)
-        && (!a.has_custom_buckets() || same_bounds(custom_bounds(a), custom_bounds(b)))
+        && (!a.has_custom_buckets() || are_bucket_bounds_equal(custom_bucket_bounds(a), custom_bucket_bounds(b)))
         && a.zero_threshold == b.zero_threshold
         && same_bits(a.zero_count, b.zero_count)
         && buckets_equal(&a.positive_spans, &a.positive_buckets, &b.positive_spans, &b.positive_buckets)
@@ -142,7 +142,7 @@ pub(crate) fn histograms_equal(a: &Histogram, b: &Histogram) -> bool {
 
 fn buckets_equal(spans: &[Span], buckets: &[f64], other_spans: &[Span], other_buckets: &[f64]) -> bool {
     buckets.len() == other_buckets.len()
-        && indexed_buckets(spans, buckets)
-            .zip(indexed_buckets(other_spans, other_buckets))
+        && iter_bucket_indexes_and_counts(spans, buckets)
+            .zip(iter_bucket_indexes_and_counts(other_spans, other_buckets))
             .all(|((i, x), (j, y))| i == j && x.to_bits() == y.to_bits())
 }

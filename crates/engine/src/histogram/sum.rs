@@ -2,14 +2,14 @@
 //! do not depend on order and are in `exact.rs`.
 
 use model::Histogram;
-use model::histogram::{Span, exponential_bound};
+use model::histogram::{Span, exponential_bucket_upper_bound};
 
 use super::add::{
-    AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, merge_reset_hints, same_bounds,
+    AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, merge_reset_hints, are_bucket_bounds_equal,
 };
-use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
-use super::zero::widen_to_common_zero_bucket;
-use super::{custom_bounds, divide_histogram, multiply_histogram};
+use super::buckets::{LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts};
+use super::zero::reconcile_histogram_zero_buckets;
+use super::{custom_bucket_bounds, divide_histogram, multiply_histogram};
 use crate::kahan::compensated_add;
 
 /// The Kahan compensation terms of a histogram, in the same bucket layout.
@@ -54,8 +54,8 @@ impl HistogramSum {
         }
 
         let custom = h.has_custom_buckets();
-        let zero = if custom { None } else { Some(widen_to_common_zero_bucket(h, other, &mut self.terms)) };
-        if custom && !same_bounds(custom_bounds(h), custom_bounds(other)) {
+        let zero = if custom { None } else { Some(reconcile_histogram_zero_buckets(h, other, &mut self.terms)) };
+        if custom && !are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(other)) {
             outcome.bounds_reconciled = true;
             add_histogram_on_common_bucket_bounds(h, other, 1.0, &mut self.terms);
         }
@@ -97,14 +97,14 @@ impl HistogramSum {
         }
         let coarse;
         let other = if other.schema > schema {
-            coarse = super::copy_to_schema(other, schema);
+            coarse = super::copy_histogram_to_coarser_schema(other, schema);
             &coarse
         } else {
             other
         };
 
         let threshold = h.zero_threshold;
-        let in_zero_bucket = |index: i32| exponential_bound(index, schema) <= threshold;
+        let in_zero_bucket = |index: i32| exponential_bucket_upper_bound(index, schema) <= threshold;
         let side = (&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
         add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, in_zero_bucket);
         let side = (&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
@@ -156,7 +156,7 @@ fn add_buckets_compensated(
     skip: impl Fn(i32) -> bool,
 ) {
     let (spans, buckets, terms) = side;
-    let Some((first, _)) = indexed_buckets(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else { return };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for ((bucket, term), other) in buckets.iter_mut().zip(terms.iter_mut()).zip(other_buckets) {
             (*bucket, *term) = compensated_add(*other, *bucket, *term);
@@ -166,8 +166,8 @@ fn add_buckets_compensated(
 
     let mut layout = LayoutBuilder::default();
     let mut merged_terms = Vec::with_capacity(terms.len() + other_buckets.len());
-    let mut left = indexed_buckets(spans, buckets).zip(terms.iter().copied()).peekable();
-    for (index, count) in indexed_buckets(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+    let mut left = iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter().copied()).peekable();
+    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
         while let Some(((own_index, value), term)) = left.next_if(|((next_index, _), _)| *next_index < index)
         {
             layout.push(own_index, value);
@@ -199,8 +199,8 @@ fn reduce_resolution_compensated(
     let mut merged_terms: Vec<f64> = Vec::new();
     let mut last = None;
 
-    for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {
-        let index = index_in_coarser_schema(index, from, to);
+    for ((index, count), term) in iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter()) {
+        let index = bucket_index_in_coarser_schema(index, from, to);
         match (last, layout.counts.last_mut(), merged_terms.last_mut()) {
             (Some(previous), Some(sum), Some(c)) if previous == index => {
                 (*sum, *c) = compensated_add(count, *sum, *c);
@@ -236,12 +236,12 @@ impl HistogramMean {
     pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         self.count += 1.0;
         if !self.incremental {
-            if !(is_near_overflow(&self.state.sum) || is_near_overflow(other)) {
+            if !(is_histogram_near_overflow(&self.state.sum) || is_histogram_near_overflow(other)) {
                 return self.state.add(other);
             }
             let mut sum = self.state.clone();
             let outcome = sum.add(other)?;
-            if !has_overflowed(&sum.sum) {
+            if !has_histogram_overflowed(&sum.sum) {
                 self.state = sum;
                 return Ok(outcome);
             }
@@ -269,11 +269,11 @@ fn any_histogram_count_or_sum_satisfies(h: &Histogram, test: impl Fn(f64) -> boo
         || h.positive_buckets.iter().chain(&h.negative_buckets).any(|b| test(*b))
 }
 
-fn is_near_overflow(h: &Histogram) -> bool {
+fn is_histogram_near_overflow(h: &Histogram) -> bool {
     any_histogram_count_or_sum_satisfies(h, |v| v.abs() > 1e300)
 }
 
-fn has_overflowed(h: &Histogram) -> bool {
+fn has_histogram_overflowed(h: &Histogram) -> bool {
     any_histogram_count_or_sum_satisfies(h, f64::is_infinite)
-        || custom_bounds(h).iter().any(|v| v.is_infinite())
+        || custom_bucket_bounds(h).iter().any(|v| v.is_infinite())
 }

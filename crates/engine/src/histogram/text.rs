@@ -5,20 +5,20 @@ use std::fmt::Write;
 
 use model::Histogram;
 
-use super::buckets::{Bucket, negative_buckets, positive_buckets, zero_bucket};
-use model::number::format_float_g as general;
+use super::buckets::{Bucket, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram};
+use model::number::format_float_in_go_g_format as general;
 
 /// Formats `h` as `{count:2, sum:3, (1,2]:2}`, omitting empty buckets.
 pub(crate) fn format_histogram(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", general(h.count), general(h.sum));
-    let negative: Vec<Bucket> = negative_buckets(h).filter(|b| b.count != 0.0).collect();
+    let negative: Vec<Bucket> = iter_negative_histogram_buckets(h).filter(|b| b.count != 0.0).collect();
     for bucket in negative.iter().rev() {
         append_bucket_text(&mut out, bucket);
     }
     if !h.has_custom_buckets() && h.zero_count != 0.0 {
-        append_bucket_text(&mut out, &zero_bucket(h));
+        append_bucket_text(&mut out, &zero_bucket_of_histogram(h));
     }
-    for bucket in positive_buckets(h).filter(|b| b.count != 0.0) {
+    for bucket in iter_positive_histogram_buckets(h).filter(|b| b.count != 0.0) {
         append_bucket_text(&mut out, &bucket);
     }
     out.push('}');

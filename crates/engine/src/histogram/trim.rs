@@ -3,7 +3,7 @@
 use model::Histogram;
 
 use super::buckets::{
-    Bucket, bucket_fraction_below, compact_histogram, negative_buckets, positive_buckets, zero_bucket,
+    Bucket, fraction_of_bucket_below_value, compact_histogram, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram,
 };
 
 /// Keeps the observations below `cutoff` if `trim_upper` is set, or else those above it,
@@ -41,14 +41,14 @@ pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
         populated
     };
 
-    let positive = positive_buckets(h).collect();
+    let positive = iter_positive_histogram_buckets(h).collect();
     let has_positive = trim_side(positive, &mut h.positive_buckets, true);
-    let negative = negative_buckets(h).collect();
+    let negative = iter_negative_histogram_buckets(h).collect();
     let has_negative = trim_side(negative, &mut h.negative_buckets, false);
 
     if h.zero_count > 0.0 {
         let (keep, middle) =
-            trim_zero_bucket(&zero_bucket(h), cutoff, trim_upper, has_negative, has_positive);
+            trim_histogram_zero_bucket_at_cutoff(&zero_bucket_of_histogram(h), cutoff, trim_upper, has_negative, has_positive);
         if h.zero_count != keep {
             h.zero_count = keep;
             was_trimmed = true;
@@ -82,7 +82,7 @@ fn trim_bucket_at_cutoff(
     } else if cutoff >= bucket.upper {
         bucket.count
     } else {
-        bucket.count * bucket_fraction_below(bucket, cutoff, custom)
+        bucket.count * fraction_of_bucket_below_value(bucket, cutoff, custom)
     };
     if trim_upper {
         (count_below, bucket_midpoint(bucket.lower, cutoff, positive, custom))
@@ -122,7 +122,7 @@ fn trim_infinite_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool) -> (f64,
     if !trim_upper && cutoff >= lower { (count, cutoff) } else { (0.0, finite_or_zero(lower)) }
 }
 
-fn trim_zero_bucket(
+fn trim_histogram_zero_bucket_at_cutoff(
     zero: &Bucket,
     cutoff: f64,
     trim_upper: bool,

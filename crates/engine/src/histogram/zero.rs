@@ -3,14 +3,14 @@
 use model::Histogram;
 use model::histogram::Span;
 
-use super::buckets::{LayoutBuilder, compact_histogram, indexed_buckets, negative_buckets, positive_buckets};
+use super::buckets::{LayoutBuilder, compact_histogram, iter_bucket_indexes_and_counts, iter_negative_histogram_buckets, iter_positive_histogram_buckets};
 use super::sum::CompensationTerms;
 use crate::kahan::compensated_add;
 
 /// Computes the zero count that `h` would have with the larger zero threshold `new_threshold`. A
 /// threshold inside a populated bucket is widened to the end of that bucket. Returns the count, the
 /// threshold and the Kahan compensation term.
-fn widened_zero_count(
+fn count_in_widened_zero_bucket(
     h: &Histogram,
     new_threshold: f64,
     terms: Option<&CompensationTerms>,
@@ -32,7 +32,7 @@ fn widened_zero_count(
                 }
             };
 
-        for (position, bucket) in positive_buckets(h).enumerate() {
+        for (position, bucket) in iter_positive_histogram_buckets(h).enumerate() {
             if bucket.lower >= threshold {
                 break;
             }
@@ -45,14 +45,15 @@ fn widened_zero_count(
             }
         }
 
-        for (position, bucket) in negative_buckets(h).enumerate() {
+        for (position, bucket) in iter_negative_histogram_buckets(h).enumerate() {
             if bucket.upper <= -threshold {
                 break;
             }
             add_bucket(position, bucket.count, terms.map(|t| &t.negative), &mut count, &mut c);
             if bucket.lower < -threshold {
                 if bucket.count != 0.0 {
-                    // The threshold grows here, so the positive buckets must be counted again.
+                    // This negative bucket widens the zero threshold, so start again: more positive
+                    // buckets may now lie inside the zero bucket.
                     threshold = -bucket.lower;
                     continue 'again;
                 }
@@ -63,17 +64,18 @@ fn widened_zero_count(
     }
 }
 
-/// Returns the zero count that `h` would have with the zero threshold `threshold`, and the
-/// threshold after widening it to a bucket boundary. Used for counter reset detection, which needs
-/// no compensation term.
-pub(super) fn zero_count_for_threshold(h: &Histogram, threshold: f64) -> (f64, f64) {
-    let (count, threshold, _) = widened_zero_count(h, threshold, None);
+/// Returns the zero bucket count that histogram `h` would have with the zero threshold `threshold`,
+/// and that threshold widened to a bucket boundary. Used for counter reset detection, which needs
+/// no Kahan compensation term.
+pub(super) fn zero_bucket_count_for_threshold(h: &Histogram, threshold: f64) -> (f64, f64) {
+    let (count, threshold, _) = count_in_widened_zero_bucket(h, threshold, None);
     (count, threshold)
 }
 
-/// Widens the zero bucket of `h` until it covers that of `other` and ends at a bucket boundary of both. Returns the
-/// zero count that `other` has with that threshold, and its compensation.
-pub(super) fn widen_to_common_zero_bucket(
+/// Widens the zero bucket of `h` until it covers that of `other` and ends at a bucket boundary of
+/// both histograms. Returns the zero count that `other` has with that threshold, and its Kahan
+/// compensation term.
+pub(super) fn reconcile_histogram_zero_buckets(
     h: &mut Histogram,
     other: &Histogram,
     terms: &mut Option<CompensationTerms>,
@@ -85,10 +87,10 @@ pub(super) fn widen_to_common_zero_bucket(
     // equal, so they end the loop.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
         if h.zero_threshold > threshold {
-            (zero_count, threshold, c) = widened_zero_count(other, h.zero_threshold, None);
+            (zero_count, threshold, c) = count_in_widened_zero_bucket(other, h.zero_threshold, None);
         }
         if threshold > h.zero_threshold {
-            let (count, widened, term) = widened_zero_count(h, threshold, terms.as_ref());
+            let (count, widened, term) = count_in_widened_zero_bucket(h, threshold, terms.as_ref());
             (h.zero_count, h.zero_threshold) = (count, widened);
             if let Some(terms) = terms {
                 terms.zero = term;
@@ -101,8 +103,8 @@ pub(super) fn widen_to_common_zero_bucket(
 
 /// Removes the buckets that lie within the zero bucket.
 fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
-    let positive = positive_buckets(h).take_while(|b| b.lower < h.zero_threshold).count();
-    let negative = negative_buckets(h).take_while(|b| b.upper > -h.zero_threshold).count();
+    let positive = iter_positive_histogram_buckets(h).take_while(|b| b.lower < h.zero_threshold).count();
+    let negative = iter_negative_histogram_buckets(h).take_while(|b| b.upper > -h.zero_threshold).count();
     h.positive_buckets.iter_mut().take(positive).for_each(|b| *b = 0.0);
     h.negative_buckets.iter_mut().take(negative).for_each(|b| *b = 0.0);
     match terms {
@@ -127,7 +129,7 @@ fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<Compensat
 fn drop_empty_kahan_summed_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::with_capacity(terms.len());
-    for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {
+    for ((index, count), term) in iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter()) {
         if count != 0.0 || *term != 0.0 {
             layout.push(index, count);
             kept_terms.push(*term);

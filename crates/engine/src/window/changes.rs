@@ -1,4 +1,5 @@
-//! `count_changes` and `count_resets`: how often adjacent samples differ, or a counter was reset.
+//! The PromQL functions `changes` and `resets`: how often adjacent samples differ, or a counter was
+//! reset.
 
 use std::sync::Arc;
 
@@ -18,9 +19,9 @@ struct MixedSample<'a> {
     histogram: Option<&'a Arc<Histogram>>,
 }
 
-/// Returns the window's floats and histograms in time order. With `anchored`, they begin at the
-/// last sample at or before the start of the range, and the result is `None` if no sample lies
-/// after the start.
+/// Returns the floats and histograms of a range selector's window in time order. With the
+/// `anchored` modifier, they begin at the last sample at or before the start of the range, and the
+/// result is `None` if no sample lies after the start.
 fn samples_in_time_order<'a>(w: &Window<'a>) -> Option<Vec<MixedSample<'a>>> {
     let mut samples: Vec<MixedSample<'a>> = Vec::with_capacity(w.values.len() + w.histograms.len());
     for (index, (time, value)) in w.timestamps.iter().zip(w.values).enumerate() {
@@ -52,12 +53,12 @@ fn count_differing_adjacent_samples(
     Cell::Float(samples.windows(2).filter(|pair| differs(&pair[0], &pair[1])).count() as f64)
 }
 
-fn has_only_plain_floats(w: &Window<'_>) -> bool {
+fn has_only_floats_without_start_times_or_modifiers(w: &Window<'_>) -> bool {
     w.histograms.is_empty() && w.start_timestamps.is_empty() && w.extended == Extended::None
 }
 
-pub(super) fn count_resets(w: &Window<'_>) -> Option<Cell> {
-    if has_only_plain_floats(w) {
+pub(super) fn count_counter_resets(w: &Window<'_>) -> Option<Cell> {
+    if has_only_floats_without_start_times_or_modifiers(w) {
         if w.never_decreases {
             return Some(Cell::Float(0.0));
         }
@@ -75,9 +76,9 @@ pub(super) fn count_resets(w: &Window<'_>) -> Option<Cell> {
     }))
 }
 
-pub(super) fn count_changes(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn count_sample_value_changes(w: &Window<'_>) -> Option<Cell> {
     let changed = |before: f64, now: f64| now != before && !(now.is_nan() && before.is_nan());
-    if has_only_plain_floats(w) {
+    if has_only_floats_without_start_times_or_modifiers(w) {
         return Some(Cell::Float(w.values.windows(2).filter(|p| changed(p[0], p[1])).count() as f64));
     }
     let samples = samples_in_time_order(w)?;

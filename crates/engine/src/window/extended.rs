@@ -21,7 +21,7 @@ use crate::histogram::{
 
 /// Interpolates linearly between two samples at `time`. With `reset`, the counter is assumed to
 /// start from zero.
-pub(crate) fn interpolate(before: (i64, f64), after: (i64, f64), time: i64, reset: bool) -> f64 {
+pub(crate) fn interpolate_between_float_samples(before: (i64, f64), after: (i64, f64), time: i64, reset: bool) -> f64 {
     let start = if reset { 0.0 } else { before.1 };
     start + (after.1 - start) * (time - before.0) as f64 / (after.0 - before.0) as f64
 }
@@ -62,7 +62,7 @@ pub(crate) fn interpolate_histograms(
 
 /// Returns the indices of the first and last sample that an `anchored` or `smoothed` window uses,
 /// or `None` if no sample lies in the range.
-fn first_and_last_sample_indices<T>(
+fn sample_index_bounds_of_extended_range<T>(
     points: &[T],
     time: impl Fn(&T) -> i64,
     w: &Window<'_>,
@@ -108,7 +108,7 @@ fn insert_zeros_at_start_timestamps<T: Clone>(
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of floats.
-pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
+pub(super) fn anchored_or_smoothed_float_rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
     let mut points: Vec<(i64, f64)> = w.timestamps.iter().copied().zip(w.values.iter().copied()).collect();
     if is_counter && !w.start_timestamps.is_empty() {
         points = insert_zeros_at_start_timestamps(
@@ -120,11 +120,11 @@ pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: 
         );
     }
 
-    let (first, last) = first_and_last_sample_indices(&points, |p| p.0, w)?;
+    let (first, last) = sample_index_bounds_of_extended_range(&points, |p| p.0, w)?;
     let smoothed = w.extended == Extended::Smoothed;
     let interpolate_after = |index: usize, time: i64| {
         let reset = is_counter && points[index + 1].1 < points[index].1;
-        interpolate(points[index], points[index + 1], time, reset)
+        interpolate_between_float_samples(points[index], points[index + 1], time, reset)
     };
     let left = if smoothed && points[first].0 < w.start && first + 1 < points.len() {
         interpolate_after(first, w.start)
@@ -154,7 +154,7 @@ pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: 
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of histograms.
-pub(super) fn extended_histogram_rate(
+pub(super) fn anchored_or_smoothed_histogram_rate(
     w: &Window<'_>,
     is_counter: bool,
     per_second: bool,
@@ -177,7 +177,7 @@ pub(super) fn extended_histogram_rate(
         points = &with_zero_samples;
     }
 
-    let (first, last) = first_and_last_sample_indices(points, |p| p.time, w)?;
+    let (first, last) = sample_index_bounds_of_extended_range(points, |p| p.time, w)?;
     let smoothed = w.extended == Extended::Smoothed;
     let custom = points[first].value.has_custom_buckets();
     for point in &points[first..=last] {
@@ -238,8 +238,9 @@ pub(super) fn extended_histogram_rate(
             previous = &points[first + 1].value;
             from += 1;
         }
-        // If `from` is past the last sample, both ends of the range lie between the same two
-        // samples, and there are no further resets to correct.
+        // Correct for the remaining counter resets in the range. There are none if the index `from`
+        // is past the last sample, because both ends of the range then lie between the same two
+        // samples.
         if from <= last {
             let inside = points[from..last].iter().map(|p| &*p.value);
             for current in inside.chain([&right]) {

@@ -19,7 +19,7 @@ use promql::functions::RangeFn;
 use crate::annotations::Annotations;
 use crate::column::Cell;
 
-pub(crate) use extended::{interpolate, interpolate_histograms};
+pub(crate) use extended::{interpolate_between_float_samples, interpolate_histograms};
 pub(crate) use rate::Extrapolation;
 
 /// A native histogram with its timestamp.
@@ -99,8 +99,8 @@ pub(crate) trait Evaluate {
     /// Whether the range function takes the start timestamps of samples into account.
     fn uses_start_timestamps(self) -> bool;
 
-    /// Evaluates the function over the non-empty window `w`. `params` are the scalar arguments at
-    /// this step.
+    /// Evaluates the range function over `w`, the samples of one series at one step, of which there
+    /// is at least one. `params` are the scalar arguments at this step.
     fn evaluate_window(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
 }
 
@@ -146,14 +146,14 @@ impl Evaluate for RangeFn {
             Self::QuantileOverTime => over_time::quantile_over_time(w, param(0)?, site),
             Self::StddevOverTime => over_time::variance_over_time(w, site).map(|v| Cell::Float(v.sqrt())),
             Self::StdvarOverTime => over_time::variance_over_time(w, site).map(Cell::Float),
-            Self::Deriv => trend::deriv(w, site),
+            Self::Deriv => trend::evaluate_promql_deriv(w, site),
             Self::PredictLinear => trend::predict_linear(w, param(0)?, site),
             Self::DoubleExponentialSmoothing => {
                 trend::double_exponential_smoothing(w, param(0)?, param(1)?, site)
             }
-            Self::Integral => trend::integral(w, param(0), site),
-            Self::Resets => changes::count_resets(w),
-            Self::Changes => changes::count_changes(w),
+            Self::Integral => trend::evaluate_promql_integral(w, param(0), site),
+            Self::Resets => changes::count_counter_resets(w),
+            Self::Changes => changes::count_sample_value_changes(w),
         }
     }
 }

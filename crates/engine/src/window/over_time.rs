@@ -16,9 +16,9 @@ pub(super) fn sum_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Op
     if w.histograms.is_empty() {
         return Some(Cell::Float(kahan::compensated_sum(w.values)));
     }
-    let first = first_histogram_if_no_floats(w, site)?;
+    let first = first_histogram_unless_range_has_floats(w, site)?;
     let mut total = HistogramSum::new(first);
-    accumulate_histograms(w.histograms, site, |h| total.add(h))?;
+    accumulate_histograms_with_annotations(w.histograms, site, |h| total.add(h))?;
     Some(Cell::Histogram(Arc::new(total.into_sum_histogram())))
 }
 
@@ -27,14 +27,14 @@ pub(super) fn avg_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Op
     if w.histograms.is_empty() {
         return (!w.values.is_empty()).then(|| Cell::Float(kahan::compensated_mean(w.values)));
     }
-    let first = first_histogram_if_no_floats(w, site)?;
+    let first = first_histogram_unless_range_has_floats(w, site)?;
     let mut mean = HistogramMean::new(first);
-    accumulate_histograms(w.histograms, site, |h| mean.add(h))?;
+    accumulate_histograms_with_annotations(w.histograms, site, |h| mean.add(h))?;
     Some(Cell::Histogram(Arc::new(mean.into_mean_histogram())))
 }
 
 /// Returns the first histogram. Returns `None` and adds a warning if the window also has floats.
-fn first_histogram_if_no_floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
+fn first_histogram_unless_range_has_floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
     if !w.values.is_empty() {
         site.annotate_mixed_types();
         return None;
@@ -42,9 +42,9 @@ fn first_histogram_if_no_floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_
     w.histograms.first().map(|h| &*h.value)
 }
 
-/// Passes all histograms but the first to `add`. Returns `None` and adds a warning if exponential
-/// and custom buckets are mixed.
-fn accumulate_histograms(
+/// Passes all histograms but the first, with which the caller starts its sum, to `add`. Returns
+/// `None` and adds a warning if exponential and custom buckets are mixed.
+fn accumulate_histograms_with_annotations(
     points: &[TimedHistogram],
     site: &mut AnnotationSite<'_>,
     mut add: impl FnMut(&Histogram) -> Result<AddOutcome, Incompatible>,
@@ -72,7 +72,7 @@ fn accumulate_histograms(
 
 /// Returns the window's floats, or `None` if there are none. If the window also has histograms,
 /// adds an info annotation that they are ignored.
-fn floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
+fn range_floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
     if w.values.is_empty() {
         return None;
     }
@@ -91,7 +91,7 @@ pub(super) fn min_or_max_over_time(
     site: &mut AnnotationSite<'_>,
     is_better: impl Fn(f64, f64) -> bool,
 ) -> Option<Cell> {
-    let values = floats_ignoring_histograms(w, site)?;
+    let values = range_floats_ignoring_histograms(w, site)?;
     let mut best = values[0];
     let mut best_index = 0;
     for (index, value) in values.iter().enumerate() {
@@ -130,7 +130,7 @@ pub(super) fn ts_of_last_over_time(w: &Window<'_>) -> Option<Cell> {
 }
 
 pub(super) fn median_absolute_deviation(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
-    let values = floats_ignoring_histograms(w, site)?;
+    let values = range_floats_ignoring_histograms(w, site)?;
     if values.iter().any(|v| v.is_nan()) {
         return Some(Cell::Float(f64::NAN));
     }
@@ -149,14 +149,14 @@ pub(super) fn quantile_over_time(w: &Window<'_>, q: f64, site: &mut AnnotationSi
     if q.is_nan() || !(0.0..=1.0).contains(&q) {
         site.annotations.add_invalid_quantile_warning(q, site.span);
     }
-    let values = floats_ignoring_histograms(w, site)?;
+    let values = range_floats_ignoring_histograms(w, site)?;
     site.scratch.clear();
     site.scratch.extend_from_slice(values);
     Some(Cell::Float(quantiles::quantile_of_values(q, site.scratch)))
 }
 
 pub(super) fn variance_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
-    let values = floats_ignoring_histograms(w, site)?;
+    let values = range_floats_ignoring_histograms(w, site)?;
     let mut count = 0.0;
     let mut mean = 0.0;
     let mut mean_c = 0.0;

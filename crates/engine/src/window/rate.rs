@@ -10,7 +10,7 @@ use super::{AnnotationSite, TimedHistogram, Window, extended, start_timestamps};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{
-    add_histogram, compact_histogram, copy_to_schema, divide_histogram, is_counter_reset, multiply_histogram,
+    add_histogram, compact_histogram, copy_histogram_to_coarser_schema, divide_histogram, is_counter_reset, multiply_histogram,
     subtract_histogram,
 };
 
@@ -30,9 +30,9 @@ pub(super) fn extrapolated_rate(
 
     if w.extended != Extended::None {
         return if w.histograms.is_empty() {
-            extended::extended_float_rate(w, is_counter, per_second)
+            extended::anchored_or_smoothed_float_rate(w, is_counter, per_second)
         } else {
-            extended::extended_histogram_rate(w, is_counter, per_second, site)
+            extended::anchored_or_smoothed_histogram_rate(w, is_counter, per_second, site)
         };
     }
 
@@ -41,10 +41,10 @@ pub(super) fn extrapolated_rate(
         let last = *w.timestamps.last()?;
         let intervals = w.timestamps.len() - 1;
         let difference = w.values[intervals] - w.values[0];
-        let difference = if is_counter { correct_for_resets(w, difference, site) } else { difference };
+        let difference = if is_counter { correct_for_counter_resets(w, difference, site) } else { difference };
         let start = if is_counter { w.start_timestamps.first().copied().unwrap_or(0) } else { 0 };
         let (factor, from_zero) =
-            extrapolation_factor(w, first, last, intervals, start, is_counter, w.values[0], difference)?;
+            rate_extrapolation_factor(w, first, last, intervals, start, is_counter, w.values[0], difference)?;
         let difference = if from_zero { difference + w.values[0] } else { difference };
         let factor = if per_second { factor / w.duration_seconds() } else { factor };
         return Some(Cell::Float(difference * factor));
@@ -52,16 +52,17 @@ pub(super) fn extrapolated_rate(
     extrapolated_histogram_rate(w, is_counter, per_second, site)
 }
 
-/// The part of [`extrapolated_rate`] that depends only on timestamps, for a window of plain floats.
-/// Durations are in seconds.
+/// The part of [`extrapolated_rate`] that depends only on timestamps, for a range that has only
+/// float samples. Durations are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extrapolation {
     sampled_interval: f64,
     to_start: f64,
     to_end: f64,
     divisor: f64,
-    /// The factor that turns the difference between the last and first value into the result. It
-    /// does not apply if the counter extrapolates to zero after the start of the range.
+    /// The factor that turns the difference between the last and first value into the extrapolated
+    /// rate, increase or delta. It does not apply if the counter, extrapolated backwards, reaches
+    /// zero after the start of the range.
     factor: f64,
 }
 
@@ -123,8 +124,8 @@ impl Extrapolation {
             }
         }
 
-        // The time at which the counter extrapolates to zero matters only if it is after the start
-        // of the range.
+        // A counter is not extrapolated backwards below zero. That shortens the extrapolation only
+        // if it would reach zero after the start of the range.
         if is_counter
             && self.sampled_interval * first <= self.to_start * difference * 1.001
             && difference > 0.0
@@ -141,7 +142,7 @@ impl Extrapolation {
 
 /// Adds the value before each reset to `difference`.
 #[inline]
-fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
+fn correct_for_counter_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
     if w.start_timestamps.is_empty() {
         if !w.never_decreases {
             for pair in w.values.windows(2) {
@@ -187,7 +188,7 @@ fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut Annotation
     clippy::too_many_arguments,
     reason = "shared by floats and histograms, which get their first value differently"
 )]
-fn extrapolation_factor(
+fn rate_extrapolation_factor(
     w: &Window<'_>,
     first: i64,
     last: i64,
@@ -237,11 +238,11 @@ fn extrapolated_histogram_rate(
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
     let intervals = w.histograms.len() - 1;
-    let mut result = if intervals > 0 { Some(histogram_difference(w, is_counter, site)?) } else { None };
+    let mut result = if intervals > 0 { Some(histogram_difference_over_range(w, is_counter, site)?) } else { None };
 
     let start = if is_counter { w.histogram_starts.first().copied().unwrap_or(0) } else { 0 };
     let count_increase = result.as_ref().map_or(0.0, |h| h.count);
-    let (factor, from_zero) = extrapolation_factor(
+    let (factor, from_zero) = rate_extrapolation_factor(
         w,
         first.time,
         last.time,
@@ -267,7 +268,7 @@ fn extrapolated_histogram_rate(
 
 /// Returns the last histogram minus the first, corrected for resets. Returns `None` and adds a
 /// warning if exponential and custom buckets are mixed.
-fn histogram_difference(
+fn histogram_difference_over_range(
     w: &Window<'_>,
     is_counter: bool,
     site: &mut AnnotationSite<'_>,
@@ -310,8 +311,8 @@ fn histogram_difference(
             min_schema = min_schema.min(value.schema);
             compatible &= value.has_custom_buckets() == custom;
         }
-        // If a histogram inside the window has incompatible buckets, Prometheus omits the "not a
-        // counter" warning.
+        // Like Prometheus, omit the "not a counter" warning if a histogram inside the range has
+        // incompatible buckets.
         has_gauge &= compatible;
     }
 
@@ -323,7 +324,7 @@ fn histogram_difference(
         return None;
     }
 
-    let mut h = copy_to_schema(last, min_schema);
+    let mut h = copy_histogram_to_coarser_schema(last, min_schema);
     if !subtract_histogram_with_annotations(&mut h, previous, site) {
         return None;
     }

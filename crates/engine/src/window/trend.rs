@@ -1,4 +1,4 @@
-//! Slopes and areas: `deriv`, `predict_linear`, `double_exponential_smoothing`, `integral`.
+//! Slopes and areas: `evaluate_promql_deriv`, `predict_linear`, `double_exponential_smoothing`, `evaluate_promql_integral`.
 
 use super::{AnnotationSite, Window};
 use crate::column::Cell;
@@ -30,8 +30,9 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
         xx = compensated_add(seconds * seconds, xx.0, xx.1);
     }
 
-    // Prometheus tests for a constant series from the second value on. That would differ only for a
-    // single NaN, and the window has at least two values.
+    // Prometheus skips the first value when it tests whether the series is constant. This test
+    // includes it, which changes the result only for a window with a single NaN, and windows here
+    // have at least two values.
     if is_constant {
         return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
     }
@@ -45,7 +46,7 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
     (slope, y / n - slope * x / n)
 }
 
-pub(super) fn deriv(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn evaluate_promql_deriv(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     check_at_least_two_floats(w, site).then(|| Cell::Float(linear_regression(w, w.timestamps[0]).0))
 }
 
@@ -83,7 +84,7 @@ pub(super) fn double_exponential_smoothing(
 /// Returns the area under the samples. Each interval is weighted with its left value (method 0),
 /// its right value (1) or their mean (2, also the default for a missing or invalid method). NaN
 /// counts as zero.
-pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn evaluate_promql_integral(w: &Window<'_>, method: Option<f64>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }

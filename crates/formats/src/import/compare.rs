@@ -11,7 +11,7 @@ use model::seam::SeriesData;
 
 use super::{
     Series, copy_samples_at_positions, sample_positions_in_time_range, sample_value_fingerprint,
-    start_timestamp_at,
+    start_timestamp_at_sample_position,
 };
 
 /// Prometheus's default lookback delta, in milliseconds.
@@ -103,8 +103,8 @@ impl<'a> Coverage<'a> {
     }
 }
 
-/// Compares a series with the `stored` samples. Returns the positions of the missing samples
-/// instead of counting them.
+/// Compares the samples of an imported series with the `stored` ones. Returns the counts of each
+/// outcome and, separately, the positions of the samples that are missing from storage.
 fn classify_samples_against_stored(
     Series { range, data }: &Series,
     stored: &SeriesData,
@@ -129,7 +129,7 @@ fn classify_samples_against_stored(
             continue;
         }
         if sample_value_fingerprint(data, position) == sample_value_fingerprint(stored, next)
-            && start_timestamp_at(data, position) == start_timestamp_at(stored, next)
+            && start_timestamp_at_sample_position(data, position) == start_timestamp_at_sample_position(stored, next)
         {
             result.identical += 1;
         } else {
@@ -154,7 +154,7 @@ fn classify_samples_against_stored(
 
 /// Removes the samples from `series` that are already `stored`, conflict with a stored sample, or
 /// are covered by another scraper's samples. Returns the number of samples of each kind.
-pub fn remove_stored_samples(series: &mut Series, stored: &SeriesData) -> Comparison {
+pub fn drop_already_stored_samples_from_import(series: &mut Series, stored: &SeriesData) -> Comparison {
     let (result, missing) = classify_samples_against_stored(series, stored);
     if missing.len() < series.data.timestamps.len() {
         series.data = copy_samples_at_positions(&series.data, missing);
@@ -165,7 +165,7 @@ pub fn remove_stored_samples(series: &mut Series, stored: &SeriesData) -> Compar
 /// Compares `series` with the `stored` samples, which must extend [`LOOKBACK_MS`] beyond its range.
 /// Storage drops a staleness marker if it already has a later sample within that distance, so such
 /// a marker counts as covered.
-pub fn compare_with_stored_samples(series: &Series, stored: &SeriesData) -> Comparison {
+pub fn compare_import_with_stored_samples(series: &Series, stored: &SeriesData) -> Comparison {
     let (mut result, absent) = classify_samples_against_stored(series, stored);
     for position in absent {
         let timestamp = series.data.timestamps[position];

@@ -6,7 +6,7 @@
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
 
-use super::{histogram_at_sample_position, is_stale_at};
+use super::{histogram_at_sample_position, is_staleness_marker_at_position};
 
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
@@ -17,30 +17,30 @@ pub type CounterSample = (i64, f64);
 /// not a counter.
 fn counter_sample_at(data: &SeriesData, position: usize) -> Option<CounterSample> {
     let value = match histogram_at_sample_position(data, position) {
-        _ if is_stale_at(data, position) => None,
+        _ if is_staleness_marker_at_position(data, position) => None,
         Some(histogram) => (histogram.reset_hint != ResetHint::Gauge).then_some(histogram.count),
-        None => has_counter_name(data).then_some(data.values[position]),
+        None => has_counter_metric_name_suffix(data).then_some(data.values[position]),
     };
     Some((data.timestamps[position], value?))
 }
 
-fn has_counter_name(data: &SeriesData) -> bool {
+fn has_counter_metric_name_suffix(data: &SeriesData) -> bool {
     let name = data.labels.metric_name();
     COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Returns the samples of `data` without staleness markers. The result is empty if the series is
 /// not a counter.
-pub fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
-    if data.histograms.is_empty() && !has_counter_name(data) {
+pub fn non_stale_counter_samples(data: &SeriesData) -> Vec<CounterSample> {
+    if data.histograms.is_empty() && !has_counter_metric_name_suffix(data) {
         return Vec::new();
     }
     (0..data.timestamps.len()).filter_map(|at| counter_sample_at(data, at)).collect()
 }
 
 /// Returns the timestamps of the samples before and after each decrease of a counter.
-pub fn counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
-    let samples = counter_samples(data);
+pub fn find_counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
+    let samples = non_stale_counter_samples(data);
     samples.windows(2).filter(|pair| pair[1].1 < pair[0].1).map(|pair| (pair[0].0, pair[1].0)).collect()
 }
 
@@ -58,13 +58,13 @@ pub(super) struct ResetGuard<'a> {
 impl<'a> ResetGuard<'a> {
     pub(super) fn new(preferred: &SeriesData, other: &'a SeriesData) -> Self {
         let mut guard = Self {
-            preferred: counter_samples(preferred),
+            preferred: non_stale_counter_samples(preferred),
             other,
-            other_replica_resets: counter_resets(other),
+            other_replica_resets: find_counter_resets(other),
             has_mismatch: false,
         };
         guard.has_mismatch =
-            counter_samples(other).into_iter().any(|sample| guard.causes_false_counter_reset(sample));
+            non_stale_counter_samples(other).into_iter().any(|sample| guard.causes_false_counter_reset(sample));
         guard
     }
 
@@ -75,9 +75,10 @@ impl<'a> ResetGuard<'a> {
             return true;
         };
         match self.preferred_replica_samples_around(sample.0) {
-            // The preferred replica's next sample on the other side may be just outside the range
-            // that was read and cannot be compared, so accept only samples far from the known
-            // neighbour.
+            // The preferred replica has a sample on only one side of this one. Its sample on the
+            // other side may lie just outside the range that was read, where it cannot be checked
+            // for a reset, so accept only samples more than two scrape intervals from the known
+            // one.
             [Some(neighbour), None] | [None, Some(neighbour)] => {
                 neighbour.0.abs_diff(sample.0) > interval.saturating_mul(2)
             }

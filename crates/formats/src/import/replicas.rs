@@ -9,7 +9,7 @@ use model::seam::SeriesData;
 
 use super::counters::ResetGuard;
 use super::{
-    copy_samples_at_positions, is_stale_at, sample_positions_in_time_range, sample_value_fingerprint,
+    copy_samples_at_positions, is_staleness_marker_at_position, sample_positions_in_time_range, sample_value_fingerprint,
 };
 
 /// The scrape interval in milliseconds that is assumed when each replica has a single sample.
@@ -18,8 +18,8 @@ const UNKNOWN_INTERVAL: u64 = 2 * 3_600_000;
 /// duplicates.
 const SAME_WRITE_INTERVAL: u64 = 1000;
 
-/// Adds the samples of `other` to `data`. Returns the number of samples dropped because `data` has
-/// a different value at their timestamp.
+/// Merges the samples of `other` into the series `data`. Returns the number of samples dropped
+/// because `data` has a different value at their timestamp.
 pub fn merge_overlapping_series(data: &mut SeriesData, other: &SeriesData) -> u64 {
     let conflicts = compare_values_at_shared_timestamps(data, other).filter(|is_equal| !is_equal).count();
     data.merge_samples(other);
@@ -42,7 +42,7 @@ pub fn fill_gaps_from_other_replica(preferred: &SeriesData, other: &SeriesData) 
 
 /// Fills the gaps of `preferred` from `other` like [`fill_gaps_from_other_replica`], for callers that prevent false
 /// counter resets themselves.
-pub fn fill_gaps_without_reset_check(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+pub fn fill_gaps_from_replica_without_counter_reset_check(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     merge_replica_samples(preferred, other, false)
 }
 
@@ -55,7 +55,7 @@ fn merge_replica_samples(preferred: &SeriesData, other: &SeriesData, guards_coun
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
 
     let value_positions: Vec<usize> =
-        (0..preferred.timestamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
+        (0..preferred.timestamps.len()).filter(|at| !is_staleness_marker_at_position(preferred, *at)).collect();
     let reset_guard = (guards_counters && !has_same_writes).then(|| ResetGuard::new(preferred, other));
     let fills_gap = |position: usize| {
         let timestamp = other.timestamps[position];
@@ -87,16 +87,16 @@ fn merge_replica_samples(preferred: &SeriesData, other: &SeriesData, guards_coun
     };
 
     let kept = (0..preferred.timestamps.len()).filter(|at| {
-        !is_stale_at(preferred, *at) || !series_continues_after(other, preferred.timestamps[*at])
+        !is_staleness_marker_at_position(preferred, *at) || !has_non_stale_sample_after(other, preferred.timestamps[*at])
     });
-    let added = (0..other.timestamps.len()).filter(|at| match is_stale_at(other, *at) {
-        true => !series_continues_after(preferred, other.timestamps[*at]),
+    let added = (0..other.timestamps.len()).filter(|at| match is_staleness_marker_at_position(other, *at) {
+        true => !has_non_stale_sample_after(preferred, other.timestamps[*at]),
         false => fills_gap(*at),
     });
     let mut merged = copy_samples_at_positions(preferred, kept);
     merged.merge_samples(&copy_samples_at_positions(other, added));
 
-    let is_repeated_marker = |at: usize| at > 0 && is_stale_at(&merged, at) && is_stale_at(&merged, at - 1);
+    let is_repeated_marker = |at: usize| at > 0 && is_staleness_marker_at_position(&merged, at) && is_staleness_marker_at_position(&merged, at - 1);
     copy_samples_at_positions(&merged, (0..merged.timestamps.len()).filter(|at| !is_repeated_marker(*at)))
 }
 
@@ -108,9 +108,9 @@ fn is_in_scrape_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
         [Some(before), Some(after)] => {
             before + after > interval.saturating_add(half) && before > half && after >= half
         }
-        // A timestamp with only one neighbouring sample is in a gap only if that sample is a full
-        // scrape interval away. If it is closer, the preferred replica's sample for the same scrape
-        // may be just outside the range that was read.
+        // At either end of the preferred replica's samples, a timestamp is in a gap only if it is a
+        // full scrape interval away from the nearest one. If it is closer, that replica's sample
+        // for the same scrape may be just outside the time range that was read.
         [Some(distance), None] | [None, Some(distance)] => distance >= interval,
         [None, None] => true,
     }
@@ -124,7 +124,7 @@ fn has_only_stale_markers_near(data: &SeriesData, timestamp: i64, interval: u64)
         until: timestamp.saturating_add_unsigned(half) - 1,
     };
     let mut around = sample_positions_in_time_range(data, range);
-    !around.is_empty() && around.all(|at| is_stale_at(data, at))
+    !around.is_empty() && around.all(|at| is_staleness_marker_at_position(data, at))
 }
 
 /// Returns whether the three samples of `data` around index `position` are evenly spaced, within 10
@@ -143,9 +143,9 @@ fn time_to_nearest_sample(data: &SeriesData, position: usize) -> Option<u64> {
 
 /// Returns whether `data` continues with a non-stale sample after `timestamp`. If the next sample
 /// was not read, the previous one is used instead.
-fn series_continues_after(data: &SeriesData, timestamp: i64) -> bool {
+fn has_non_stale_sample_after(data: &SeriesData, timestamp: i64) -> bool {
     let Some(last) = data.timestamps.len().checked_sub(1) else { return false };
     let position = data.timestamps.partition_point(|other| *other < timestamp).min(last);
-    !is_stale_at(data, position)
+    !is_staleness_marker_at_position(data, position)
         && data.timestamps[position].abs_diff(timestamp) < time_to_nearest_sample(data, position).unwrap_or(1)
 }

@@ -4,7 +4,7 @@ use model::Histogram;
 use model::histogram::CUSTOM_BUCKETS_SCHEMA;
 
 use super::point::{BucketRange, Point};
-use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, build_spans};
+use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans};
 
 /// The zero threshold of exponential histograms that do not specify one.
 const DEFAULT_ZERO_THRESHOLD: f64 = 1e-128;
@@ -18,7 +18,7 @@ pub(super) fn to_custom_buckets_histogram(point: &Point<'_>) -> Result<Histogram
     let inf_count = point.count.saturating_sub(finite.iter().sum());
     let counts = (0..).zip(finite.iter().copied()).chain([(bounds.len() as i64, inf_count)]);
     let (positive_spans, positive_buckets) =
-        build_spans(counts.map(|(index, count)| (index, count as f64))).ok_or("bucket index out of range")?;
+        build_histogram_bucket_spans(counts.map(|(index, count)| (index, count as f64))).ok_or("bucket index out of range")?;
 
     Ok(Histogram {
         integer: true,
@@ -45,7 +45,7 @@ pub(super) fn to_exponential_histogram(point: &Point<'_>) -> Result<Histogram, S
         let indexed = counts.map(|(position, count)| {
             (((side.offset.saturating_add(position as i64)) >> scale_down) + 1, *count as f64)
         });
-        build_spans(indexed).ok_or_else(|| "bucket index out of range".to_owned())
+        build_histogram_bucket_spans(indexed).ok_or_else(|| "bucket index out of range".to_owned())
     };
     let (positive_spans, positive_buckets) = convert_side(&point.positive)?;
     let (negative_spans, negative_buckets) = convert_side(&point.negative)?;

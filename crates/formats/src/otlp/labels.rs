@@ -99,7 +99,7 @@ impl<'a> Scope<'a> {
 }
 
 /// Builds the labels of a data point's series.
-pub(super) fn build_point_labels<'a>(
+pub(super) fn build_otlp_data_point_labels<'a>(
     attributes: &Attributes<'a>,
     resource: &Resource<'a>,
     scope: &Scope<'a>,

@@ -76,7 +76,7 @@ fn unit_suffixes(unit: &str) -> (String, String) {
     (main, per)
 }
 
-fn is_name_char(c: char) -> bool {
+fn is_ascii_alphanumeric_or_colon(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == ':'
 }
 
@@ -85,7 +85,7 @@ fn is_name_char(c: char) -> bool {
 fn sanitize_unit(unit: &str) -> String {
     let mut out = String::with_capacity(unit.len());
     for c in unit.chars() {
-        let c = if is_name_char(c) { c } else { '_' };
+        let c = if is_ascii_alphanumeric_or_colon(c) { c } else { '_' };
         if c != '_' || !out.ends_with('_') {
             out.push(c);
         }
@@ -94,7 +94,7 @@ fn sanitize_unit(unit: &str) -> String {
 }
 
 /// Translates an OTLP unit to the unit stored in metadata.
-pub(super) fn translate_unit(unit: &str) -> String {
+pub(super) fn translate_otlp_unit(unit: &str) -> String {
     let (main, per) = unit_suffixes(unit);
     let main = sanitize_unit(&main);
     let per = sanitize_unit(&per);
@@ -126,7 +126,7 @@ pub(super) fn translate_metric_name(
     let mut out = if strategy.adds_unit_and_type_suffixes() {
         escape_metric_name_and_add_suffixes(name, unit, kind)
     } else {
-        let parts = name.split(|c| !is_name_char(c) && c != '_').filter(|part| !part.is_empty());
+        let parts = name.split(|c| !is_ascii_alphanumeric_or_colon(c) && c != '_').filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join("_")
     };
     if out.starts_with(|c: char| c.is_ascii_digit()) {
@@ -142,7 +142,7 @@ pub(super) fn translate_metric_name(
 /// Builds the escaped name with unit and type suffixes. It splits the name into tokens, so that no
 /// suffix appears twice.
 fn escape_metric_name_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
-    let mut tokens: Vec<&str> = name.split(|c| !is_name_char(c)).filter(|part| !part.is_empty()).collect();
+    let mut tokens: Vec<&str> = name.split(|c| !is_ascii_alphanumeric_or_colon(c)).filter(|part| !part.is_empty()).collect();
 
     let (main, per) = unit_suffixes(unit);
     let main = sanitize_unit(&main);
@@ -178,13 +178,13 @@ fn add_unit_and_type_suffixes(name: &str, unit: &str, kind: SuffixKind) -> Strin
 
     let mut out = name;
     if ratio {
-        out = strip_name_suffix(out, "ratio");
+        out = strip_metric_name_suffix(out, "ratio");
     }
     if total {
-        out = strip_name_suffix(out, "total");
+        out = strip_metric_name_suffix(out, "total");
     }
     if !per.is_empty() {
-        out = strip_name_suffix(out, &per);
+        out = strip_metric_name_suffix(out, &per);
     }
 
     let mut out = out.to_owned();
@@ -202,7 +202,7 @@ fn add_unit_and_type_suffixes(name: &str, unit: &str, kind: SuffixKind) -> Strin
 }
 
 /// Removes `suffix` and the character before it from `name`, unless nothing would remain.
-fn strip_name_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
+fn strip_metric_name_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
     let Some(front) = name.strip_suffix(suffix) else { return name };
     let mut chars = front.chars();
     chars.next_back();
@@ -297,9 +297,9 @@ mod tests {
             assert!(translate_metric_name(bad, "", Other, with_suffixes).is_err(), "{bad}");
         }
 
-        assert_eq!(translate_unit("By/s"), "bytes_per_second");
-        assert_eq!(translate_unit("{x}/s"), "per_second");
-        assert_eq!(translate_unit("1"), "");
+        assert_eq!(translate_otlp_unit("By/s"), "bytes_per_second");
+        assert_eq!(translate_otlp_unit("{x}/s"), "per_second");
+        assert_eq!(translate_otlp_unit("1"), "");
     }
 
     #[test]

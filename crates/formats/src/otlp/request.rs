@@ -12,8 +12,8 @@ use model::{Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL,
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::histogram::{to_custom_buckets_histogram, to_exponential_histogram};
-use super::labels::{LabelSet, Resource, Scope, build_point_labels, push_canonical_labels};
-use super::names::{SuffixKind, translate_metric_name, translate_unit};
+use super::labels::{LabelSet, Resource, Scope, build_otlp_data_point_labels, push_canonical_labels};
+use super::names::{SuffixKind, translate_metric_name, translate_otlp_unit};
 use super::point::{Point, PointType};
 use super::value::Attributes;
 use super::{Context, DeltaMode, Settings, TranslatedRequest};
@@ -230,10 +230,10 @@ impl<'a> Translator<'a> {
         resource: &Result<Resource<'a>, String>,
         scope: &Result<Scope<'a>, String>,
     ) -> Result<(), DecodeError> {
-        let fields = decode_metric_fields(wire)?;
+        let fields = decode_otlp_metric_fields(wire)?;
         let Some((field, data)) = fields.data else { return Ok(()) };
         let (temporality, monotonic) =
-            if matches!(field, 7 | 9 | 10) { decode_temporality(data)? } else { (CUMULATIVE, false) };
+            if matches!(field, 7 | 9 | 10) { decode_otlp_temporality_and_monotonicity(data)? } else { (CUMULATIVE, false) };
         let (point_type, kind, suffix_kind) = match field {
             5 => (PointType::Number, MetricKind::Gauge, SuffixKind::Gauge),
             7 if monotonic => (PointType::Number, MetricKind::Counter, SuffixKind::Counter),
@@ -261,7 +261,7 @@ impl<'a> Translator<'a> {
             original_name: fields.name,
             name,
             point_type,
-            type_and_unit: self.settings.type_and_unit_labels.then(|| (kind, translate_unit(fields.unit))),
+            type_and_unit: self.settings.type_and_unit_labels.then(|| (kind, translate_otlp_unit(fields.unit))),
             is_sum: field == 7,
             is_monotonic: monotonic,
             delta_mode,
@@ -402,12 +402,13 @@ impl<'a> Translator<'a> {
             )));
         }
 
-        let mut labels = match build_point_labels(&point.attributes, resource, scope, self.settings) {
+        let mut labels = match build_otlp_data_point_labels(&point.attributes, resource, scope, self.settings) {
             Ok(labels) => labels,
             Err(reason) => return Ok(Err(with_metric_name(reason))),
         };
-        // Charge the labels to the size limit now. This bounds the work spent on points that
-        // inherit many labels from their resource and are then rejected.
+        // Count the labels against the request's decoded size limit before the data point can be
+        // rejected. This bounds the work spent on rejected points that inherit many labels from
+        // their OTLP resource.
         self.size.count_decoded_bytes(4 * labels.len())?;
         if let Some((kind, unit)) = &metric.type_and_unit {
             if *kind != MetricKind::Unknown {
@@ -517,7 +518,7 @@ impl<'a> Translator<'a> {
         self.out.batch.samples.push(sample);
         self.out.batch.starts.push(start);
         let series = BatchSeries { samples: first..first + 1, ..BatchSeries::default() };
-        self.add_series(labels, (name, extra), series, exemplars)
+        self.add_series_to_write_batch(labels, (name, extra), series, exemplars)
     }
 
     fn add_native_histogram(
@@ -535,10 +536,10 @@ impl<'a> Translator<'a> {
         self.out.batch.histograms.push((point.timestamp(), Arc::new(histogram)));
         self.out.batch.histogram_starts.push(point.start_timestamp());
         let series = BatchSeries { histograms: first..first + 1, ..BatchSeries::default() };
-        self.add_series(labels, (name, None), series, exemplars)
+        self.add_series_to_write_batch(labels, (name, None), series, exemplars)
     }
 
-    fn add_series(
+    fn add_series_to_write_batch(
         &mut self,
         labels: &LabelSet<'_>,
         (name, extra): (&str, Option<(&str, &str)>),
@@ -639,7 +640,7 @@ impl<'a> Translator<'a> {
             family: name.to_owned(),
             kind,
             help: fields.description.to_owned(),
-            unit: translate_unit(fields.unit),
+            unit: translate_otlp_unit(fields.unit),
         };
         self.add_metadata_once(metadata)
     }
@@ -708,7 +709,7 @@ fn format_bound_or_quantile(number: f64) -> String {
     if number.is_finite() { format!("{number}") } else { crate::format_float(number) }
 }
 
-fn decode_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, DecodeError> {
+fn decode_otlp_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, DecodeError> {
     let mut fields = MetricFields::default();
     while !wire.is_at_end() {
         match wire.read_tag()? {
@@ -728,7 +729,7 @@ fn decode_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, De
 }
 
 /// Returns the aggregation temporality and whether a sum is monotonic.
-fn decode_temporality(mut wire: WireReader<'_>) -> Result<(u64, bool), DecodeError> {
+fn decode_otlp_temporality_and_monotonicity(mut wire: WireReader<'_>) -> Result<(u64, bool), DecodeError> {
     let mut out = (0, false);
     while !wire.is_at_end() {
         match wire.read_tag()? {

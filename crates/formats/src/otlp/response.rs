@@ -2,7 +2,7 @@
 //! in part, and `google.rpc.Status` otherwise.
 
 use super::OtlpEncoding;
-use crate::wire::{put_string_field, put_varint_field};
+use crate::wire::{put_protobuf_string_field, put_protobuf_varint_field};
 
 /// The values of `google.rpc.Code` that OTLP error responses use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,16 +34,16 @@ impl OtlpEncoding {
 
 /// Encodes the response to a request of which `rejected` points were not stored. `message` holds
 /// the reason or a warning.
-pub fn encode_partial_success(encoding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
+pub fn encode_otlp_partial_success_response(encoding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
     let has_details = rejected > 0 || !message.is_empty();
     match encoding {
         OtlpEncoding::Protobuf => {
             let mut inner = Vec::new();
-            put_varint_field(&mut inner, 1, rejected);
-            put_string_field(&mut inner, 2, message);
+            put_protobuf_varint_field(&mut inner, 1, rejected);
+            put_protobuf_string_field(&mut inner, 2, message);
             let mut out = Vec::new();
             if has_details {
-                crate::wire::put_bytes_field(&mut out, 1, &inner);
+                crate::wire::put_protobuf_bytes_field(&mut out, 1, &inner);
             }
             out
         }
@@ -60,12 +60,12 @@ pub fn encode_partial_success(encoding: OtlpEncoding, rejected: u64, message: &s
 }
 
 /// Encodes the `google.rpc.Status` response to a failed OTLP request.
-pub fn encode_error_status(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
+pub fn encode_otlp_error_response(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
     match encoding {
         OtlpEncoding::Protobuf => {
             let mut out = Vec::new();
-            put_varint_field(&mut out, 1, code as u64);
-            put_string_field(&mut out, 2, message);
+            put_protobuf_varint_field(&mut out, 1, code as u64);
+            put_protobuf_string_field(&mut out, 2, message);
             out
         }
         OtlpEncoding::Json => {

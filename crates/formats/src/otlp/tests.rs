@@ -10,7 +10,7 @@ use super::*;
 
 const NOW: i64 = 2_000_000;
 
-fn test_context() -> Context {
+fn otlp_translation_test_context() -> Context {
     Context { tenant: TenantId::anonymous(), now_ms: NOW, limits: RequestLimits::default() }
 }
 
@@ -28,7 +28,7 @@ fn format_histogram(histogram: &Histogram) -> String {
         return "stale".into();
     }
     let format_side = |spans: &[model::histogram::Span], counts: &[f64]| {
-        let pairs = crate::buckets::indexed_buckets(spans, counts).filter(|(_, count)| *count != 0.0);
+        let pairs = crate::buckets::iter_bucket_indexes_and_counts(spans, counts).filter(|(_, count)| *count != 0.0);
         pairs.map(|(index, count)| format!("{index}:{count}")).collect::<Vec<_>>().join(" ")
     };
     format!(
@@ -71,13 +71,13 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
 
 /// Translates a request in both encodings, and returns its series as lines, followed by any
 /// rejections.
-fn translate_to_lines(json: &str, settings: &Settings) -> Vec<String> {
+fn translate_otlp_json_to_series_lines(json: &str, settings: &Settings) -> Vec<String> {
     let results = [
-        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &test_context(), settings),
+        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), settings),
         translate_otlp_request(
             &json::transcode_to_protobuf(json.as_bytes()).unwrap(),
             OtlpEncoding::Protobuf,
-            &test_context(),
+            &otlp_translation_test_context(),
             settings,
         ),
     ];
@@ -97,18 +97,18 @@ fn translate_to_lines(json: &str, settings: &Settings) -> Vec<String> {
 }
 
 /// Builds a JSON request with one resource, one scope and `metrics`.
-fn request_json(resource: &str, metrics: &str) -> String {
+fn otlp_request_json(resource: &str, metrics: &str) -> String {
     format!(
         r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{resource}]}},
             "scopeMetrics":[{{"scope":{{"name":"lib","version":"1"}},"metrics":[{metrics}]}}]}}]}}"#
     )
 }
 
-fn string_attribute(key: &str, value: &str) -> String {
+fn otlp_string_attribute_json(key: &str, value: &str) -> String {
     format!(r#"{{"key":"{key}","value":{{"stringValue":"{value}"}}}}"#)
 }
 
-fn gauge_json(name: &str, attributes: &str, timestamp_ms: i64) -> String {
+fn otlp_gauge_json(name: &str, attributes: &str, timestamp_ms: i64) -> String {
     format!(
         r#"{{"name":"{name}","gauge":{{"dataPoints":[{{"timeUnixNano":"{timestamp_ms}000000","asDouble":1.5,
             "attributes":[{attributes}]}}]}}}}"#
@@ -116,16 +116,16 @@ fn gauge_json(name: &str, attributes: &str, timestamp_ms: i64) -> String {
 }
 
 #[test]
-fn type_and_unit_become_labels() {
+fn otlp_metric_type_and_unit_become_labels() {
     let settings = Settings { type_and_unit_labels: true, ..Settings::default() };
-    let gauge_with_unit = gauge_json("a", &string_attribute("x", "1"), 1000).replacen(
+    let gauge_with_unit = otlp_gauge_json("a", &otlp_string_attribute_json("x", "1"), 1000).replacen(
         "\"name\"",
         "\"unit\":\"By\",\"name\"",
         1,
     );
     assert_eq!(
-        translate_to_lines(
-            &request_json("", &format!("{gauge_with_unit},{}", gauge_json("b", "", 1000))),
+        translate_otlp_json_to_series_lines(
+            &otlp_request_json("", &format!("{gauge_with_unit},{}", otlp_gauge_json("b", "", 1000))),
             &settings
         ),
         ["__name__=a_bytes,__type__=gauge,__unit__=bytes,x=1 1.5@1000", "__name__=b,__type__=gauge 1.5@1000"]
@@ -133,8 +133,8 @@ fn type_and_unit_become_labels() {
 }
 
 #[test]
-fn gauges_and_sums_are_translated() {
-    let json = request_json(
+fn otlp_gauges_and_sums_are_translated_to_series() {
+    let json = otlp_request_json(
         "",
         r#"{"name":"queue.length","unit":"1","description":"Waiting.","gauge":{"dataPoints":[
              {"timeUnixNano":"1000000000","asInt":"7"},
@@ -151,7 +151,7 @@ fn gauges_and_sums_are_translated() {
 
     let settings = Settings::default();
     assert_eq!(
-        translate_to_lines(&json, &settings),
+        translate_otlp_json_to_series_lines(&json, &settings),
         [
             "__name__=queue_length_ratio 7@1000",
             "__name__=queue_length_ratio,q_name=4 -2.5@1000",
@@ -162,7 +162,7 @@ fn gauges_and_sums_are_translated() {
     );
 
     let translated =
-        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap();
+        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &settings).unwrap();
     let metadata: Vec<String> = translated
         .batch
         .metadata
@@ -178,8 +178,8 @@ fn gauges_and_sums_are_translated() {
 }
 
 #[test]
-fn histograms_and_summaries_are_translated() {
-    let json = request_json(
+fn otlp_histograms_and_summaries_are_translated_to_series() {
+    let json = otlp_request_json(
         "",
         r#"{"name":"h","unit":"s","histogram":{"aggregationTemporality":2,"dataPoints":[
              {"startTimeUnixNano":"1000000","timeUnixNano":"1000000000","count":"10","sum":12.5,
@@ -193,7 +193,7 @@ fn histograms_and_summaries_are_translated() {
     );
 
     assert_eq!(
-        translate_to_lines(&json, &Settings::default()),
+        translate_otlp_json_to_series_lines(&json, &Settings::default()),
         [
             "__name__=h_seconds_sum 12.5@1000 start=1",
             "__name__=h_seconds_count 10@1000 start=1",
@@ -213,7 +213,7 @@ fn histograms_and_summaries_are_translated() {
 
     let settings = Settings { convert_histograms: true, ..Settings::default() };
     assert_eq!(
-        translate_to_lines(&json, &settings)[..2],
+        translate_otlp_json_to_series_lines(&json, &settings)[..2],
         [
             "__name__=h_seconds schema=-53 count=10 sum=12.5 zero=0/0e0 [] [0:1 1:2 2:3 3:4] [0.5, 1.0, 2.0]@1000 #{} 1.2@1 #{} 1.5@2 #{} 9@1000",
             "__name__=inf schema=-53 count=3 sum=0 zero=0/0e0 [] [0:1 1:2] [1.0]@1000",
@@ -222,13 +222,13 @@ fn histograms_and_summaries_are_translated() {
 }
 
 #[test]
-fn exponential_histograms_become_native_histograms() {
+fn otlp_exponential_histograms_become_native_histograms() {
     let point = |fields: &str| {
         let metric = format!(
             r#"{{"name":"e","exponentialHistogram":{{"aggregationTemporality":2,
                 "dataPoints":[{{"timeUnixNano":"1000000000",{fields}}}]}}}}"#
         );
-        translate_to_lines(&request_json("", &metric), &Settings::default())
+        translate_otlp_json_to_series_lines(&otlp_request_json("", &metric), &Settings::default())
     };
 
     assert_eq!(
@@ -239,7 +239,8 @@ fn exponential_histograms_become_native_histograms() {
         ["__name__=e schema=3 count=9 sum=4 zero=2/1e-128 [6:4] [0:1 2:2] []@1000"]
     );
 
-    // The scale exceeds the maximum by 2, so four buckets are merged into one.
+    // OTLP scale 10 exceeds the maximum native histogram schema by 2, so four buckets are merged
+    // into one.
     assert_eq!(
         point(
             r#""count":"9","scale":10,"positive":{"offset":-1,"bucketCounts":[1,1,1,1,1,1]},"zeroThreshold":0.001"#
@@ -264,26 +265,26 @@ fn exponential_histograms_become_native_histograms() {
 }
 
 #[test]
-fn labels_come_from_resource_scope_and_point() {
+fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
     let resource = [
-        string_attribute("service.name", "shop"),
-        string_attribute("service.namespace", "eu"),
-        string_attribute("service.instance.id", "i-1"),
-        string_attribute("host.name", "h1"),
-        string_attribute("k8s.pod", "p"),
+        otlp_string_attribute_json("service.name", "shop"),
+        otlp_string_attribute_json("service.namespace", "eu"),
+        otlp_string_attribute_json("service.instance.id", "i-1"),
+        otlp_string_attribute_json("host.name", "h1"),
+        otlp_string_attribute_json("k8s.pod", "p"),
     ]
     .join(",");
-    let metrics = gauge_json(
+    let metrics = otlp_gauge_json(
         "m",
-        &[string_attribute("a.b", "1"), string_attribute("a/b", "2"), string_attribute("job", "own")]
+        &[otlp_string_attribute_json("a.b", "1"), otlp_string_attribute_json("a/b", "2"), otlp_string_attribute_json("job", "own")]
             .join(","),
         400_000,
     );
-    let json = request_json(&resource, &(metrics + "," + &gauge_json("n", "", 1_000_000)));
+    let json = otlp_request_json(&resource, &(metrics + "," + &otlp_gauge_json("n", "", 1_000_000)));
     let base = Settings { lookback: Duration::from_secs(600), ..Settings::default() };
 
     assert_eq!(
-        translate_to_lines(&json, &base),
+        translate_otlp_json_to_series_lines(&json, &base),
         [
             "__name__=m,a_b=1;2,instance=i-1,job=eu/shop 1.5@400000",
             "__name__=n,instance=i-1,job=eu/shop 1.5@1000000",
@@ -293,8 +294,8 @@ fn labels_come_from_resource_scope_and_point() {
         ]
     );
 
-    let first_line = |settings: Settings| translate_to_lines(&json, &settings).swap_remove(0);
-    let last_line = |settings: Settings| translate_to_lines(&json, &settings).pop().unwrap();
+    let first_line = |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).swap_remove(0);
+    let last_line = |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).pop().unwrap();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     assert_eq!(
         first_line(Settings {
@@ -324,29 +325,29 @@ fn labels_come_from_resource_scope_and_point() {
     );
 
     // A resource with only identifying attributes, or with none of them, gets no `target_info`.
-    for resource in [string_attribute("service.name", "x"), string_attribute("host.name", "x"), String::new()]
+    for resource in [otlp_string_attribute_json("service.name", "x"), otlp_string_attribute_json("host.name", "x"), String::new()]
     {
         assert_eq!(
-            translate_to_lines(&request_json(&resource, &gauge_json("m", "", 1)), &base).len(),
+            translate_otlp_json_to_series_lines(&otlp_request_json(&resource, &otlp_gauge_json("m", "", 1)), &base).len(),
             1,
             "{resource}"
         );
     }
 
     // Points spread over a huge time range yield a bounded number of `target_info` samples.
-    let wide_range_request = request_json(
-        &[string_attribute("service.name", "x"), string_attribute("a", "b")].join(","),
-        &(gauge_json("m", "", 1) + "," + &gauge_json("m", "", 9_000_000_000_000)),
+    let wide_range_request = otlp_request_json(
+        &[otlp_string_attribute_json("service.name", "x"), otlp_string_attribute_json("a", "b")].join(","),
+        &(otlp_gauge_json("m", "", 1) + "," + &otlp_gauge_json("m", "", 9_000_000_000_000)),
     );
-    assert_eq!(translate_to_lines(&wide_range_request, &base).len(), 2 + 1001);
+    assert_eq!(translate_otlp_json_to_series_lines(&wide_range_request, &base).len(), 2 + 1001);
 }
 
 #[test]
-fn attribute_values_become_label_values() {
+fn otlp_attribute_values_become_label_values() {
     let check = |value: &str, want: &str| {
         let attribute = format!(r#"{{"key":"v","value":{value}}}"#);
         let got =
-            translate_to_lines(&request_json("", &gauge_json("m", &attribute, 1)), &Settings::default());
+            translate_otlp_json_to_series_lines(&otlp_request_json("", &otlp_gauge_json("m", &attribute, 1)), &Settings::default());
         assert_eq!(got, [format!("__name__=m,v={want} 1.5@1")], "{value}");
     };
 
@@ -363,13 +364,13 @@ fn attribute_values_become_label_values() {
 
     let empty = format!(r#"{{"key":"v","value":{}}}"#, "{}");
     assert_eq!(
-        translate_to_lines(&request_json("", &gauge_json("m", &empty, 1)), &Settings::default()),
+        translate_otlp_json_to_series_lines(&otlp_request_json("", &otlp_gauge_json("m", &empty, 1)), &Settings::default()),
         ["__name__=m 1.5@1"]
     );
 }
 
 #[test]
-fn histograms_with_mismatched_bounds_and_counts_are_accepted() {
+fn otlp_histograms_with_mismatched_bounds_and_counts_are_accepted() {
     for (bounds, counts, classic, native) in [
         ("1,2", "1,2", "1=1 2=3 +Inf=5", "[0:1 1:2 2:2] [1.0, 2.0]"),
         (r#"1,"Infinity""#, "1,4", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
@@ -383,13 +384,13 @@ fn histograms_with_mismatched_bounds_and_counts_are_accepted() {
         let metric =
             format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#);
 
-        let lines = translate_to_lines(&request_json("", &metric), &Settings::default());
+        let lines = translate_otlp_json_to_series_lines(&otlp_request_json("", &metric), &Settings::default());
         let buckets =
             lines.iter().filter_map(|line| line.strip_prefix("__name__=h_bucket,le=")?.strip_suffix("@0"));
         assert_eq!(buckets.map(|bucket| bucket.replace(' ', "=")).collect::<Vec<_>>().join(" "), classic);
 
-        let lines = translate_to_lines(
-            &request_json("", &metric),
+        let lines = translate_otlp_json_to_series_lines(
+            &otlp_request_json("", &metric),
             &Settings { convert_histograms: true, ..Settings::default() },
         );
         assert!(lines[0].ends_with(&format!("{native}@0")), "{lines:?}");
@@ -397,14 +398,14 @@ fn histograms_with_mismatched_bounds_and_counts_are_accepted() {
 }
 
 #[test]
-fn delta_points_are_accumulated_stored_or_rejected_by_delta_mode() {
+fn otlp_delta_points_are_accumulated_stored_or_rejected_as_configured() {
     let metrics = r#"{"name":"d","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[
             {"startTimeUnixNano":1000000,"timeUnixNano":2000000,"asInt":1},{"asInt":-1},{"asDouble":"NaN"},{"flags":1}]}},
         {"name":"e","exponentialHistogram":{"aggregationTemporality":1,"dataPoints":[{"count":1,"zeroCount":1}]}}"#;
-    let body = request_json("", &[metrics, &gauge_json("m", "", 1)].join(","));
+    let body = otlp_request_json("", &[metrics, &otlp_gauge_json("m", "", 1)].join(","));
     let translated = |delta_mode| {
         let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
-        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap()
+        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &settings).unwrap()
     };
     let kinds = |request: &TranslatedRequest| {
         request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
@@ -435,9 +436,9 @@ fn delta_points_are_accumulated_stored_or_rejected_by_delta_mode() {
 }
 
 #[test]
-fn invalid_points_are_rejected_and_counted() {
+fn invalid_otlp_data_points_are_rejected_and_counted() {
     let check = |metrics: &str, want: &[&str]| {
-        assert_eq!(translate_to_lines(&request_json("", metrics), &Settings::default()), want, "{metrics}");
+        assert_eq!(translate_otlp_json_to_series_lines(&otlp_request_json("", metrics), &Settings::default()), want, "{metrics}");
     };
 
     check(
@@ -453,9 +454,9 @@ fn invalid_points_are_rejected_and_counted() {
         &["1 of 1 rejected", "metric \"h\": bucket counts overflow"],
     );
 
-    check(&gauge_json("", "", 1), &["1 of 1 rejected", "metric without a name"]);
+    check(&otlp_gauge_json("", "", 1), &["1 of 1 rejected", "metric without a name"]);
     check(
-        &gauge_json("m", &string_attribute("", "x"), 1),
+        &otlp_gauge_json("m", &otlp_string_attribute_json("", "x"), 1),
         &["1 of 1 rejected", "metric \"m\": label name is empty"],
     );
     check(
@@ -473,30 +474,30 @@ fn invalid_points_are_rejected_and_counted() {
 }
 
 #[test]
-fn long_exemplars_lose_their_attributes() {
-    let json = request_json(
+fn oversized_otlp_exemplar_keeps_its_trace_id_and_drops_its_attributes() {
+    let json = otlp_request_json(
         "",
         &format!(
             r#"{{"name":"s","sum":{{"aggregationTemporality":2,"dataPoints":[{{"asInt":1,"exemplars":[
                {{"asInt":1,"traceId":"01","filteredAttributes":[{}]}}]}}]}}}}"#,
-            string_attribute("x", &"y".repeat(130))
+            otlp_string_attribute_json("x", &"y".repeat(130))
         ),
     );
-    assert_eq!(translate_to_lines(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
+    assert_eq!(translate_otlp_json_to_series_lines(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
 }
 
-fn translation_error(body: &[u8], encoding: OtlpEncoding) -> String {
-    translate_otlp_request(body, encoding, &test_context(), &Settings::default()).unwrap_err().to_string()
+fn otlp_translation_error_message(body: &[u8], encoding: OtlpEncoding) -> String {
+    translate_otlp_request(body, encoding, &otlp_translation_test_context(), &Settings::default()).unwrap_err().to_string()
 }
 
 fn encode_bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    crate::wire::put_bytes_field(&mut out, u32::from(number), bytes);
+    crate::wire::put_protobuf_bytes_field(&mut out, u32::from(number), bytes);
     out
 }
 
 #[test]
-fn malformed_and_oversized_requests_fail_as_a_whole() {
+fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
     for (body, want) in [
         ("", "json: EOF while parsing"),
         ("[]", "json: invalid type: sequence, expected an object"),
@@ -507,11 +508,11 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
         ),
         (r#"{"resourceMetrics":[]} x"#, "json: trailing characters"),
     ] {
-        let got = translation_error(body.as_bytes(), OtlpEncoding::Json);
+        let got = otlp_translation_error_message(body.as_bytes(), OtlpEncoding::Json);
         assert!(got.starts_with(want), "{body}: {got}");
     }
 
-    let got = translation_error(
+    let got = otlp_translation_error_message(
         &encode_bytes_field(
             1,
             &encode_bytes_field(2, &encode_bytes_field(2, &encode_bytes_field(1, b"\xff"))),
@@ -519,8 +520,8 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
         OtlpEncoding::Protobuf,
     );
     assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
-    assert!(translation_error(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
-    assert!(translation_error(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
+    assert!(otlp_translation_error_message(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
+    assert!(otlp_translation_error_message(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
 
     // Lists nested 10,000 levels deep must not overflow the stack in either encoding.
     let mut value = encode_bytes_field(1, b"x");
@@ -529,10 +530,10 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
     }
     let attribute = [encode_bytes_field(1, b"k"), encode_bytes_field(2, &value)].concat();
     let nested = encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, &attribute)));
-    assert!(translation_error(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
+    assert!(otlp_translation_error_message(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
-    assert!(translation_error(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
+    assert!(otlp_translation_error_message(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
 
     let many_points = encode_bytes_field(
         1,
@@ -549,7 +550,7 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
         ),
     );
     assert_eq!(
-        translate_otlp_request(&many_points, OtlpEncoding::Protobuf, &test_context(), &Settings::default())
+        translate_otlp_request(&many_points, OtlpEncoding::Protobuf, &otlp_translation_test_context(), &Settings::default())
             .unwrap()
             .points,
         100_001
@@ -558,7 +559,7 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
     let many_attributes =
         encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, b"").repeat(5000)));
     assert_eq!(
-        translation_error(&many_attributes, OtlpEncoding::Protobuf),
+        otlp_translation_error_message(&many_attributes, OtlpEncoding::Protobuf),
         "attributes of one list: 4097 is over the limit of 4096"
     );
 
@@ -584,7 +585,7 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
             ),
         ),
     );
-    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..test_context() };
+    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..otlp_translation_test_context() };
     let error =
         translate_otlp_request(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
     assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
@@ -602,7 +603,7 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
         ),
     );
     assert_eq!(
-        translation_error(&wide, OtlpEncoding::Protobuf),
+        otlp_translation_error_message(&wide, OtlpEncoding::Protobuf),
         "buckets of a data point: 65537 is over the limit of 65536"
     );
 
@@ -610,13 +611,13 @@ fn malformed_and_oversized_requests_fail_as_a_whole() {
         r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"histogram":{{"dataPoints":[{{"bucketCounts":[0{}]}}]}}}}]}}]}}]}}"#,
         ",0".repeat(1 << 20)
     );
-    assert!(translation_error(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
+    assert!(otlp_translation_error_message(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
 }
 
 #[test]
-fn responses_are_encoded_as_protobuf_and_json() {
+fn otlp_responses_are_encoded_as_protobuf_and_json() {
     let text = |encoding, rejected, message| {
-        String::from_utf8_lossy(&response::encode_partial_success(encoding, rejected, message)).into_owned()
+        String::from_utf8_lossy(&response::encode_otlp_partial_success_response(encoding, rejected, message)).into_owned()
     };
     assert_eq!(text(OtlpEncoding::Protobuf, 0, ""), "");
     assert_eq!(text(OtlpEncoding::Json, 0, ""), "{}");
@@ -625,18 +626,18 @@ fn responses_are_encoded_as_protobuf_and_json() {
         r#"{"partialSuccess":{"errorMessage":"why","rejectedDataPoints":"3"}}"#
     );
     assert_eq!(
-        response::encode_partial_success(OtlpEncoding::Protobuf, 3, "why"),
+        response::encode_otlp_partial_success_response(OtlpEncoding::Protobuf, 3, "why"),
         b"\x0a\x07\x08\x03\x12\x03why"
     );
 
     let status =
-        |encoding| response::encode_error_status(encoding, response::StatusCode::InvalidArgument, "no");
+        |encoding| response::encode_otlp_error_response(encoding, response::StatusCode::InvalidArgument, "no");
     assert_eq!(status(OtlpEncoding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(OtlpEncoding::Json), br#"{"code":3,"message":"no"}"#);
 }
 
 #[test]
-fn a_missing_value_is_never_stored_as_zero() {
+fn otlp_data_point_without_a_value_is_never_stored_as_zero() {
     let body = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"g","gauge":{"dataPoints":[{"asDouble":null},{"asInt":null},{},{"asInt":"7","asDouble":null},{"asDouble":0},{"flags":1}]}},
         {"name":"c","sum":{"aggregationTemporality":2,"dataPoints":[{}]}},
@@ -645,7 +646,7 @@ fn a_missing_value_is_never_stored_as_zero() {
     ]}]}]}"#;
 
     let out =
-        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &test_context(), &Settings::default())
+        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &Settings::default())
             .unwrap();
     let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
     assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));

@@ -60,7 +60,7 @@ impl<'a> Attributes<'a> {
     }
 
     fn decode_value_as_string(&mut self, wire: WireReader<'a>) -> Result<Cow<'a, str>, DecodeError> {
-        let value = decode_any_value(wire)?;
+        let value = decode_otlp_attribute_value(wire)?;
         Ok(match value {
             AnyValue::Empty => Cow::Borrowed(""),
             AnyValue::Text(text) => Cow::Borrowed(text),
@@ -103,7 +103,7 @@ fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader
     Ok((key, value))
 }
 
-fn decode_any_value(mut wire: WireReader<'_>) -> Result<AnyValue<'_>, DecodeError> {
+fn decode_otlp_attribute_value(mut wire: WireReader<'_>) -> Result<AnyValue<'_>, DecodeError> {
     let mut value = AnyValue::Empty;
     while !wire.is_at_end() {
         value = match wire.read_tag()? {
@@ -184,7 +184,7 @@ impl JsonWriter {
                         self.out.push(',');
                     }
                     self.consume_byte_budget(1)?;
-                    let value = decode_any_value(wire.read_message("list value")?)?;
+                    let value = decode_otlp_attribute_value(wire.read_message("list value")?)?;
                     self.write_value(value, depth + 1)?;
                 }
                 (1, _) => return Err(wire.error_at_position("wrong wire type for the field")),
@@ -220,7 +220,7 @@ impl JsonWriter {
             }
             self.write_string(key)?;
             self.out.push(':');
-            let value = value.map_or(Ok(AnyValue::Empty), decode_any_value)?;
+            let value = value.map_or(Ok(AnyValue::Empty), decode_otlp_attribute_value)?;
             self.write_value(value, depth + 1)?;
         }
         self.out.push('}');

@@ -10,7 +10,7 @@ use model::text::truncate_for_message;
 use super::{Family, FamilyKind, HistogramOptions, ParsedExemplar, ParsedSample, Value};
 use crate::DecodeError;
 use crate::buckets::{
-    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_spans, indexed_buckets, reduce_resolution,
+    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans, iter_bucket_indexes_and_counts, reduce_histogram_resolution,
 };
 use crate::float::format_bucket_boundary;
 use crate::series_text::push_series_text;
@@ -91,7 +91,7 @@ struct RawHistogram<'a> {
     exemplars: Vec<WireReader<'a>>,
 }
 
-fn read_message<'a>(
+fn read_nested_protobuf_message<'a>(
     wire: &mut WireReader<'a>,
     kind: Kind,
     path: &'static str,
@@ -100,27 +100,27 @@ fn read_message<'a>(
     wire.read_message(path)
 }
 
-fn read_varint(wire: &mut WireReader<'_>, kind: Kind) -> Result<u64, DecodeError> {
+fn read_protobuf_varint_field(wire: &mut WireReader<'_>, kind: Kind) -> Result<u64, DecodeError> {
     wire.expect_wire_type(kind, Kind::Varint)?;
     wire.read_varint()
 }
 
 /// Reads a double, replacing any NaN with [`crate::NORMAL_NAN`].
-fn read_double(wire: &mut WireReader<'_>, kind: Kind) -> Result<f64, DecodeError> {
+fn read_protobuf_double_field(wire: &mut WireReader<'_>, kind: Kind) -> Result<f64, DecodeError> {
     wire.expect_wire_type(kind, Kind::Fixed64)?;
     let value = wire.read_double()?;
     Ok(if value.is_nan() { crate::NORMAL_NAN } else { value })
 }
 
 /// Reads a `google.protobuf.Timestamp` as milliseconds.
-fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError> {
-    let mut message = read_message(wire, kind, "timestamp")?;
+fn read_protobuf_timestamp_ms(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError> {
+    let mut message = read_nested_protobuf_message(wire, kind, "timestamp")?;
     let mut seconds = 0;
     let mut nanos = 0;
     while !message.is_at_end() {
         match message.read_tag()? {
-            (1, kind) => seconds = read_varint(&mut message, kind)? as i64,
-            (2, kind) => nanos = read_varint(&mut message, kind)? as i64,
+            (1, kind) => seconds = read_protobuf_varint_field(&mut message, kind)? as i64,
+            (2, kind) => nanos = read_protobuf_varint_field(&mut message, kind)? as i64,
             (_, kind) => message.skip_value(kind)?,
         }
     }
@@ -153,7 +153,7 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => {
-                let (name, text) = decode_label(read_message(&mut wire, kind, "exemplar label")?)?;
+                let (name, text) = decode_label(read_nested_protobuf_message(&mut wire, kind, "exemplar label")?)?;
                 length += name.len() + text.len();
                 crate::fail_if_over_decode_limit(
                     "bytes of an exemplar's labels",
@@ -162,8 +162,8 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
                 )?;
                 labels.push((name, text));
             }
-            (2, kind) => value = read_double(&mut wire, kind)?,
-            (3, kind) => timestamp = Some(read_timestamp(&mut wire, kind)?),
+            (2, kind) => value = read_protobuf_double_field(&mut wire, kind)?,
+            (3, kind) => timestamp = Some(read_protobuf_timestamp_ms(&mut wire, kind)?),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -177,14 +177,14 @@ impl<'a> Metric<'a> {
         let mut out = Self::default();
         while !wire.is_at_end() {
             match wire.read_tag()? {
-                (1, kind) => out.labels.push(decode_label(read_message(&mut wire, kind, "label")?)?),
+                (1, kind) => out.labels.push(decode_label(read_nested_protobuf_message(&mut wire, kind, "label")?)?),
                 (2 | 5, kind) => {
-                    out.simple.value = decode_counter_or_gauge(read_message(&mut wire, kind, "gauge")?)?.value
+                    out.simple.value = decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "gauge")?)?.value
                 }
-                (3, kind) => out.simple = decode_counter_or_gauge(read_message(&mut wire, kind, "counter")?)?,
-                (4, kind) => out.summary = decode_summary(read_message(&mut wire, kind, "summary")?)?,
-                (6, kind) => out.timestamp = read_varint(&mut wire, kind)? as i64,
-                (7, kind) => out.histogram = decode_histogram(read_message(&mut wire, kind, "histogram")?)?,
+                (3, kind) => out.simple = decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "counter")?)?,
+                (4, kind) => out.summary = decode_summary(read_nested_protobuf_message(&mut wire, kind, "summary")?)?,
+                (6, kind) => out.timestamp = read_protobuf_varint_field(&mut wire, kind)? as i64,
+                (7, kind) => out.histogram = decode_histogram(read_nested_protobuf_message(&mut wire, kind, "histogram")?)?,
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -206,17 +206,17 @@ impl<'a> Metric<'a> {
             SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
 
         match family.kind {
-            FamilyKind::Gauge | FamilyKind::Untyped => emitter.emit_float("", None, simple.value, 0, None),
+            FamilyKind::Gauge | FamilyKind::Untyped => emitter.emit_float_sample("", None, simple.value, 0, None),
             FamilyKind::Counter => {
                 let exemplar = simple.exemplar.map(decode_exemplar).transpose()?.flatten();
-                emitter.emit_float("", None, simple.value, simple.start, exemplar)
+                emitter.emit_float_sample("", None, simple.value, simple.start, exemplar)
             }
             FamilyKind::Summary => {
-                emitter.emit_float("_count", None, summary.count as f64, summary.start, None)?;
-                emitter.emit_float("_sum", None, summary.sum, summary.start, None)?;
+                emitter.emit_float_sample("_count", None, summary.count as f64, summary.start, None)?;
+                emitter.emit_float_sample("_sum", None, summary.sum, summary.start, None)?;
                 for (quantile, value) in &summary.quantiles {
                     let label = ("quantile", format_bucket_boundary(*quantile));
-                    emitter.emit_float("", Some(&label), *value, summary.start, None)?;
+                    emitter.emit_float_sample("", Some(&label), *value, summary.start, None)?;
                 }
                 Ok(())
             }
@@ -282,7 +282,7 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         (self.on_sample)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
     }
 
-    fn emit_float(
+    fn emit_float_sample(
         &mut self,
         suffix: &str,
         extra: Option<&(&str, String)>,
@@ -305,17 +305,17 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
     fn emit_classic_histogram(&mut self, histogram: &RawHistogram<'_>) -> Result<(), E> {
         let count = histogram.total_count();
         let start = histogram.start;
-        self.emit_float("_count", None, count, start, None)?;
-        self.emit_float("_sum", None, histogram.sum, start, None)?;
+        self.emit_float_sample("_count", None, count, start, None)?;
+        self.emit_float_sample("_sum", None, histogram.sum, start, None)?;
         for bucket in &histogram.buckets {
             let exemplar = bucket.exemplar.map(decode_exemplar).transpose()?.flatten();
             let label = ("le", format_bucket_boundary(bucket.boundary));
-            self.emit_float("_bucket", Some(&label), bucket.count, start, exemplar)?;
+            self.emit_float_sample("_bucket", Some(&label), bucket.count, start, exemplar)?;
             if bucket.boundary == f64::INFINITY {
                 return Ok(());
             }
         }
-        self.emit_float("_bucket", Some(&("le", "+Inf".into())), count, start, None)
+        self.emit_float_sample("_bucket", Some(&("le", "+Inf".into())), count, start, None)
     }
 }
 
@@ -360,7 +360,7 @@ impl RawHistogram<'_> {
                 let actual = counts.len();
                 return Err(invalid(format!("{name} side: spans require {required} buckets, have {actual}")));
             }
-            build_spans(indexed_buckets(&side.spans, counts))
+            build_histogram_bucket_spans(iter_bucket_indexes_and_counts(&side.spans, counts))
                 .ok_or_else(|| invalid(format!("{name} side: bucket index out of range")))
         };
         let (positive_spans, positive_buckets) = convert_side(&self.positive, "positive")?;
@@ -380,7 +380,7 @@ impl RawHistogram<'_> {
             negative_buckets,
             custom_values: None,
         };
-        reduce_resolution(&mut histogram, MAX_SCHEMA);
+        reduce_histogram_resolution(&mut histogram, MAX_SCHEMA);
         Ok(histogram)
     }
 
@@ -422,9 +422,9 @@ fn decode_counter_or_gauge(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>,
     let mut out = SimpleMetric::default();
     while !wire.is_at_end() {
         match wire.read_tag()? {
-            (1, kind) => out.value = read_double(&mut wire, kind)?,
-            (2, kind) => out.exemplar = Some(read_message(&mut wire, kind, "exemplar")?),
-            (3, kind) => out.start = read_timestamp(&mut wire, kind)?,
+            (1, kind) => out.value = read_protobuf_double_field(&mut wire, kind)?,
+            (2, kind) => out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?),
+            (3, kind) => out.start = read_protobuf_timestamp_ms(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -435,16 +435,16 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
     let mut out = Summary::default();
     while !wire.is_at_end() {
         match wire.read_tag()? {
-            (1, kind) => out.count = read_varint(&mut wire, kind)?,
-            (2, kind) => out.sum = read_double(&mut wire, kind)?,
+            (1, kind) => out.count = read_protobuf_varint_field(&mut wire, kind)?,
+            (2, kind) => out.sum = read_protobuf_double_field(&mut wire, kind)?,
             (3, kind) => {
-                let mut message = read_message(&mut wire, kind, "quantile")?;
+                let mut message = read_nested_protobuf_message(&mut wire, kind, "quantile")?;
                 let mut quantile = 0.0;
                 let mut value = 0.0;
                 while !message.is_at_end() {
                     match message.read_tag()? {
-                        (1, kind) => quantile = read_double(&mut message, kind)?,
-                        (2, kind) => value = read_double(&mut message, kind)?,
+                        (1, kind) => quantile = read_protobuf_double_field(&mut message, kind)?,
+                        (2, kind) => value = read_protobuf_double_field(&mut message, kind)?,
                         (_, kind) => message.skip_value(kind)?,
                     }
                 }
@@ -455,7 +455,7 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
                     MAX_LIST_LEN,
                 )?;
             }
-            (4, kind) => out.start = read_timestamp(&mut wire, kind)?,
+            (4, kind) => out.start = read_protobuf_timestamp_ms(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -467,26 +467,26 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
     while !wire.is_at_end() {
         let (field, kind) = wire.read_tag()?;
         match field {
-            1 => out.count = read_varint(&mut wire, kind)?,
-            2 => out.sum = read_double(&mut wire, kind)?,
+            1 => out.count = read_protobuf_varint_field(&mut wire, kind)?,
+            2 => out.sum = read_protobuf_double_field(&mut wire, kind)?,
             3 => {
-                out.buckets.push(decode_bucket(read_message(&mut wire, kind, "bucket")?)?);
+                out.buckets.push(decode_bucket(read_nested_protobuf_message(&mut wire, kind, "bucket")?)?);
                 crate::fail_if_over_decode_limit("buckets of a histogram", out.buckets.len(), MAX_LIST_LEN)?;
             }
-            4 => out.count_float = read_double(&mut wire, kind)?,
-            5 => out.schema = decode_zigzag(read_varint(&mut wire, kind)?),
-            6 => out.zero_threshold = read_double(&mut wire, kind)?,
-            7 => out.zero_count = read_varint(&mut wire, kind)?,
-            8 => out.zero_count_float = read_double(&mut wire, kind)?,
-            9 => out.negative.read_span(read_message(&mut wire, kind, "bucket span")?)?,
+            4 => out.count_float = read_protobuf_double_field(&mut wire, kind)?,
+            5 => out.schema = decode_zigzag(read_protobuf_varint_field(&mut wire, kind)?),
+            6 => out.zero_threshold = read_protobuf_double_field(&mut wire, kind)?,
+            7 => out.zero_count = read_protobuf_varint_field(&mut wire, kind)?,
+            8 => out.zero_count_float = read_protobuf_double_field(&mut wire, kind)?,
+            9 => out.negative.read_span(read_nested_protobuf_message(&mut wire, kind, "bucket span")?)?,
             10 => out.negative.read_bucket_deltas(&mut wire, kind)?,
             11 => out.negative.read_float_counts(&mut wire, kind)?,
-            12 => out.positive.read_span(read_message(&mut wire, kind, "bucket span")?)?,
+            12 => out.positive.read_span(read_nested_protobuf_message(&mut wire, kind, "bucket span")?)?,
             13 => out.positive.read_bucket_deltas(&mut wire, kind)?,
             14 => out.positive.read_float_counts(&mut wire, kind)?,
-            15 => out.start = read_timestamp(&mut wire, kind)?,
+            15 => out.start = read_protobuf_timestamp_ms(&mut wire, kind)?,
             16 => {
-                out.exemplars.push(read_message(&mut wire, kind, "exemplar")?);
+                out.exemplars.push(read_nested_protobuf_message(&mut wire, kind, "exemplar")?);
                 crate::fail_if_over_decode_limit(
                     "exemplars of a histogram",
                     out.exemplars.len(),
@@ -505,10 +505,10 @@ fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
     let mut out = Bucket { boundary: 0.0, count: 0.0, exemplar: None };
     while !wire.is_at_end() {
         match wire.read_tag()? {
-            (1, kind) => count = read_varint(&mut wire, kind)?,
-            (2, kind) => out.boundary = read_double(&mut wire, kind)?,
-            (3, kind) => out.exemplar = Some(read_message(&mut wire, kind, "exemplar")?),
-            (4, kind) => count_float = read_double(&mut wire, kind)?,
+            (1, kind) => count = read_protobuf_varint_field(&mut wire, kind)?,
+            (2, kind) => out.boundary = read_protobuf_double_field(&mut wire, kind)?,
+            (3, kind) => out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?),
+            (4, kind) => count_float = read_protobuf_double_field(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -523,11 +523,11 @@ impl NativeBuckets {
             let out_of_range = |wire: &WireReader<'_>| wire.error_at_position("histogram span out of range");
             match wire.read_tag()? {
                 (1, kind) => {
-                    let offset = decode_zigzag(read_varint(&mut wire, kind)?);
+                    let offset = decode_zigzag(read_protobuf_varint_field(&mut wire, kind)?);
                     span.offset = i32::try_from(offset).map_err(|_| out_of_range(&wire))?;
                 }
                 (2, kind) => {
-                    let length = read_varint(&mut wire, kind)?;
+                    let length = read_protobuf_varint_field(&mut wire, kind)?;
                     span.length = u32::try_from(length).map_err(|_| out_of_range(&wire))?;
                 }
                 (_, kind) => wire.skip_value(kind)?,

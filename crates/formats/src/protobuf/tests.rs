@@ -2,8 +2,8 @@
 //! form `series value@timestamp start=… exemplars`.
 
 use super::*;
-use crate::buckets::indexed_buckets;
-use crate::wire::put_bytes_field;
+use crate::buckets::iter_bucket_indexes_and_counts;
+use crate::wire::put_protobuf_bytes_field;
 
 fn encode_varint(value: u64) -> Vec<u8> {
     let mut out = Vec::new();
@@ -17,7 +17,7 @@ fn encode_string_field(field: u32, text: &str) -> Vec<u8> {
 
 fn encode_message_field(field: u32, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    put_bytes_field(&mut out, field, bytes);
+    put_protobuf_bytes_field(&mut out, field, bytes);
     out
 }
 
@@ -64,7 +64,7 @@ fn encode_exemplar_field(field: u32, value: f64, seconds: Option<u64>) -> Vec<u8
     )
 }
 
-fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
+fn parse_protobuf_exposition_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
     let mut lines = Vec::new();
     let result: Result<(), DecodeError> = parse_exposition(body, histograms, |item| {
         lines.push(match item {
@@ -74,7 +74,7 @@ fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
                     Value::Float(value) => value.to_string(),
                     Value::Histogram(h) => {
                         let format_side = |spans, counts| {
-                            let pairs = indexed_buckets(spans, counts)
+                            let pairs = iter_bucket_indexes_and_counts(spans, counts)
                                 .map(|(index, count)| format!("{index}:{count}"));
                             pairs.collect::<Vec<_>>().join(" ")
                         };
@@ -114,7 +114,7 @@ fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
 const NATIVE: HistogramOptions = HistogramOptions { native: true, keep_classic: false, convert: false };
 
 #[test]
-fn counters_gauges_and_summaries_are_parsed() {
+fn protobuf_counters_gauges_and_summaries_are_parsed() {
     let created = encode_message_field(
         3,
         &[encode_varint_field(1, 1000), encode_varint_field(2, 250_000_000)].concat(),
@@ -185,7 +185,7 @@ fn counters_gauges_and_summaries_are_parsed() {
         "s_count 1",
         "s_sum 0",
     ];
-    assert_eq!(parse_to_lines(&body, HistogramOptions::default()), want);
+    assert_eq!(parse_protobuf_exposition_to_lines(&body, HistogramOptions::default()), want);
 }
 
 /// Encodes a histogram that has both classic and native buckets.
@@ -218,7 +218,7 @@ fn classic_and_native_histogram() -> Vec<u8> {
 }
 
 #[test]
-fn options_select_classic_native_or_custom_bucket_histograms() {
+fn protobuf_parser_options_select_classic_native_or_custom_bucket_histograms() {
     let body = encode_metric_family("h", 4, &[classic_and_native_histogram()]);
     let native = "h int Unknown schema=1 count=9 sum=4.5 zero=1/0.001 [0:2] [-1:2 0:3 5:2] [] start=1000 #{\"id\": \"x\"} 0.25 Some(3005)";
     let classic = [
@@ -231,7 +231,7 @@ fn options_select_classic_native_or_custom_bucket_histograms() {
     let custom = "h int Unknown schema=-53 count=9 sum=4.5 zero=0/0 [] [0:2 1:4 2:3] [0.5, 1.0] start=1000 #{\"id\": \"x\"} 0.25 Some(3005)";
 
     let check = |native_too: bool, keep_classic: bool, convert: bool, want: &[&str]| {
-        let got = parse_to_lines(&body, HistogramOptions { native: native_too, keep_classic, convert });
+        let got = parse_protobuf_exposition_to_lines(&body, HistogramOptions { native: native_too, keep_classic, convert });
         assert_eq!(got[0], "h histogram Help. s");
         assert_eq!(got[1..], *want, "{native_too} {keep_classic} {convert}");
     };
@@ -245,7 +245,7 @@ fn options_select_classic_native_or_custom_bucket_histograms() {
 }
 
 #[test]
-fn float_and_gauge_histograms_are_parsed() {
+fn protobuf_float_and_gauge_histograms_are_parsed() {
     let float = [
         encode_double_field(4, 2.5),
         encode_double_field(8, 0.5),
@@ -256,11 +256,12 @@ fn float_and_gauge_histograms_are_parsed() {
     .concat();
     let body = encode_metric_family("g", 5, &[encode_message_field(7, &float)]);
     assert_eq!(
-        parse_to_lines(&body, NATIVE),
+        parse_protobuf_exposition_to_lines(&body, NATIVE),
         ["g gaugehistogram Help. s", "g float Gauge schema=0 count=2.5 sum=0 zero=0.5/0 [] [1:2] []"]
     );
 
-    // A histogram whose counts are all 0 is a float histogram if the float fields hold them.
+    // A histogram whose counts are all 0 is still parsed as a float histogram if the zeros are in
+    // the protobuf fields for float counts.
     let zeros = [
         encode_zigzag_field(5, 0),
         encode_bucket_span_field(12, 1, 2),
@@ -269,14 +270,14 @@ fn float_and_gauge_histograms_are_parsed() {
     ]
     .concat();
     assert!(
-        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &zeros)]), NATIVE)[1]
+        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &zeros)]), NATIVE)[1]
             .starts_with("g float Unknown schema=0 count=0")
     );
 
     // An empty span marks a native histogram without observations.
     let empty = [encode_zigzag_field(5, 3), encode_bucket_span_field(12, 0, 0)].concat();
     assert!(
-        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &empty)]), NATIVE)[1]
+        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &empty)]), NATIVE)[1]
             .starts_with("g int Unknown schema=3 count=0")
     );
 
@@ -291,15 +292,15 @@ fn float_and_gauge_histograms_are_parsed() {
     ]
     .concat();
     assert!(
-        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &fine)]), NATIVE)[1]
+        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &fine)]), NATIVE)[1]
             .contains("schema=8 count=3 sum=0 zero=0/0 [] [1:3]")
     );
 }
 
 #[test]
-fn malformed_input_yields_descriptive_errors() {
+fn malformed_protobuf_exposition_yields_descriptive_errors() {
     let check = |body: Vec<u8>, histograms: HistogramOptions, want: &str| {
-        let got = parse_to_lines(&body, histograms);
+        let got = parse_protobuf_exposition_to_lines(&body, histograms);
         assert!(got.last().unwrap().contains(want), "{got:?}");
     };
 
@@ -372,6 +373,6 @@ fn malformed_input_yields_descriptive_errors() {
     );
     check(encode_metric_family("c", 0, &[long_exemplar]), NATIVE, "bytes of an exemplar's labels");
 
-    // A large number of empty families is skipped without recursion.
-    assert!(parse_to_lines(&[0].repeat(1_000_000), NATIVE).is_empty());
+    // The parser skips a large number of empty metric families without recursion.
+    assert!(parse_protobuf_exposition_to_lines(&[0].repeat(1_000_000), NATIVE).is_empty());
 }

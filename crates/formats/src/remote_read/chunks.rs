@@ -41,7 +41,7 @@ pub struct Chunk {
 }
 
 /// Encodes the samples of `data` as chunks in time order. Floats are preserved bit for bit.
-pub fn encode_chunks(data: &SeriesData) -> Vec<Chunk> {
+pub fn encode_samples_as_chunks(data: &SeriesData) -> Vec<Chunk> {
     let mut out = Vec::new();
     let mut histograms = data.histograms.as_slice();
     let mut start = 0;
@@ -58,7 +58,7 @@ pub fn encode_chunks(data: &SeriesData) -> Vec<Chunk> {
         // Count the consecutive histograms before the next float.
         let adjacent =
             histograms.iter().enumerate().take_while(|(n, (p, _))| *p as usize == start + n).count();
-        let count = count_histograms_for_chunk(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
+        let count = count_histograms_fitting_one_chunk(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
         out.push(encode_histogram_chunk(&data.timestamps[start..start + count], &histograms[..count]));
         histograms = &histograms[count..];
         start += count;
@@ -106,24 +106,24 @@ fn encode_xor_chunk(timestamps: &[i64], values: &[f64]) -> Chunk {
         previous_delta = delta;
         out.write_xor_float(&mut column, *value);
     }
-    finish_chunk(timestamps, ChunkKind::Xor, out)
+    build_chunk_from_encoded_bits(timestamps, ChunkKind::Xor, out)
 }
 
-fn finish_chunk(timestamps: &[i64], kind: ChunkKind, out: BitWriter) -> Chunk {
+fn build_chunk_from_encoded_bits(timestamps: &[i64], kind: ChunkKind, out: BitWriter) -> Chunk {
     let last = timestamps[timestamps.len() - 1];
     Chunk { min_time: timestamps[0], max_time: last, kind, bytes: out.into_bytes() }
 }
 
 /// Returns how many of the leading `histograms` can share a chunk.
-fn count_histograms_for_chunk(histograms: &[(u32, Arc<Histogram>)]) -> usize {
-    let shares_chunk = |pair: &[(u32, Arc<Histogram>)]| can_share_chunk(&pair[0].1, &pair[1].1);
+fn count_histograms_fitting_one_chunk(histograms: &[(u32, Arc<Histogram>)]) -> usize {
+    let shares_chunk = |pair: &[(u32, Arc<Histogram>)]| can_histograms_share_chunk(&pair[0].1, &pair[1].1);
     1 + histograms.windows(2).take_while(|pair| shares_chunk(pair)).count()
 }
 
 /// Returns whether `next` can follow `previous` in the same chunk. Readers assume that all
 /// histograms of a chunk share the layout of the first, and that there is no counter reset between
 /// them.
-fn can_share_chunk(previous: &Histogram, next: &Histogram) -> bool {
+fn can_histograms_share_chunk(previous: &Histogram, next: &Histogram) -> bool {
     if previous.is_stale() || next.is_stale() {
         return previous.is_stale()
             && next.is_stale()
@@ -177,7 +177,7 @@ fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>
     } else {
         write_float_histograms(&mut out, timestamps, &samples);
     }
-    finish_chunk(timestamps, if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram }, out)
+    build_chunk_from_encoded_bits(timestamps, if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram }, out)
 }
 
 fn write_bucket_layout(out: &mut BitWriter, histogram: &Histogram) {

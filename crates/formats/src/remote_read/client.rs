@@ -2,7 +2,7 @@
 
 use model::{MatchOp, Matcher, TenantId, TimeRange};
 
-use crate::remote_write::{DecodedRequest, decode_v1_with_limits};
+use crate::remote_write::{DecodedRequest, decode_remote_write_v1_with_limits};
 use crate::wire::{Kind, WireReader};
 use crate::wire_write::WireWriter;
 use crate::{DecodeError, RequestLimits, snappy};
@@ -12,21 +12,21 @@ use crate::{DecodeError, RequestLimits, snappy};
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn encode_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
-    snappy::compress(&encode_remote_read_query(range, matchers).out)
+pub fn encode_remote_read_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+    snappy::compress_snappy_block(&encode_remote_read_query(range, matchers).out)
 }
 
-/// Encodes a remote read request like [`encode_request`], but one that prefers a streamed response
+/// Encodes a remote read request like [`encode_remote_read_request`], but one that prefers a streamed response
 /// with chunks.
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn encode_streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+pub fn encode_streamed_remote_read_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
     let mut writer = encode_remote_read_query(range, matchers);
     // The accepted response types in order of preference: STREAMED_XOR_CHUNKS (1), then SAMPLES
     // (0).
     writer.write_packed_varints(2, [1, 0]);
-    snappy::compress(&writer.out)
+    snappy::compress_snappy_block(&writer.out)
 }
 
 fn encode_remote_read_query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
@@ -56,8 +56,8 @@ fn encode_remote_read_query(range: TimeRange, matchers: &[Matcher]) -> WireWrite
 ///
 /// # Errors
 /// Fails if the response is malformed or too large.
-pub fn decode_response(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
-    let body = snappy::decompress(body, limit)?;
+pub fn decode_remote_read_response(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
+    let body = snappy::decompress_snappy_block(body, limit)?;
     let mut wire = WireReader::new(&body, "read response");
     let mut result: &[u8] = &[];
     while !wire.is_at_end() {
@@ -72,5 +72,5 @@ pub fn decode_response(body: &[u8], limit: usize) -> Result<DecodedRequest, Deco
 
     // A query result encodes its series like a remote write 1.0 request.
     let limits = RequestLimits { max_bytes: usize::MAX };
-    decode_v1_with_limits(result.to_vec(), TenantId::anonymous(), &limits)
+    decode_remote_write_v1_with_limits(result.to_vec(), TenantId::anonymous(), &limits)
 }

@@ -42,7 +42,7 @@ pub enum ResponseKind {
 
 /// Decodes a decompressed remote read request. Fails if it is malformed, has an invalid regular
 /// expression or too many queries or matchers, or accepts no supported response type.
-pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
+pub fn decode_remote_read_request(body: &[u8]) -> Result<ReadRequest, DecodeError> {
     let mut wire = WireReader::new(body, "read request");
     let mut queries = Vec::new();
     let mut accepted = Vec::new();
@@ -52,7 +52,7 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
             1 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
                 fail_if_over_decode_limit("queries of a read request", queries.len() + 1, MAX_QUERIES)?;
-                queries.push(decode_query(wire.read_message("queries")?)?);
+                queries.push(decode_remote_read_query(wire.read_message("queries")?)?);
             }
             2 => {
                 let mut count = accepted.len();
@@ -85,7 +85,7 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
     Ok(ReadRequest { queries, response })
 }
 
-fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
+fn decode_remote_read_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
     let mut start = 0;
     let mut end = 0;
     let mut matchers = Vec::new();
@@ -104,7 +104,7 @@ fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
             3 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
                 fail_if_over_decode_limit("matchers of a query", matchers.len() + 1, MAX_MATCHERS)?;
-                matchers.push(decode_matcher(wire.read_message("queries.matchers")?)?);
+                matchers.push(decode_remote_read_matcher(wire.read_message("queries.matchers")?)?);
             }
             _ => wire.skip_value(kind)?,
         }
@@ -112,7 +112,7 @@ fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
     Ok(ReadQuery { range: TimeRange::from_inclusive_bounds(start, end), matchers })
 }
 
-fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
+fn decode_remote_read_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
     let mut op = MatchOp::Equal;
     let mut name = "";
     let mut value = "";

@@ -5,7 +5,7 @@ use model::varint::{self, VarintError};
 use model::{Labels, LabelsBuilder, TimeRange};
 
 use crate::remote_write::decode_labels_v1;
-use crate::tsdb::{BlockError, decode_chunk};
+use crate::tsdb::{BlockError, decode_tsdb_chunk};
 use crate::wire::{Kind, WireReader};
 use crate::{DecodeError, fail_if_over_decode_limit};
 
@@ -31,14 +31,14 @@ impl ChunkedSeries {
         let mut data = SeriesData { labels: self.labels.clone(), ..SeriesData::default() };
         for (encoding, bytes) in &self.chunks {
             let mut part = SeriesData::default();
-            decode_chunk(*encoding, bytes, limit, &|timestamp| range.contains(timestamp), &mut part)?;
-            append_samples(&mut data, part);
+            decode_tsdb_chunk(*encoding, bytes, limit, &|timestamp| range.contains(timestamp), &mut part)?;
+            merge_samples_into_series(&mut data, part);
         }
         Ok(data)
     }
 }
 
-fn append_samples(data: &mut SeriesData, mut part: SeriesData) {
+fn merge_samples_into_series(data: &mut SeriesData, mut part: SeriesData) {
     let previous_len = data.timestamps.len();
     if data.timestamps.last().zip(part.timestamps.first()).is_some_and(|(last, first)| last >= first) {
         return data.merge_samples(&part);
@@ -60,9 +60,9 @@ fn append_samples(data: &mut SeriesData, mut part: SeriesData) {
 ///
 /// # Errors
 /// The frame is corrupt or too long.
-pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, DecodeError> {
+pub fn decode_remote_read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, DecodeError> {
     let corrupt = |problem| DecodeError::Wire { place: "frame", offset: 0, problem };
-    let (length, header_len) = match varint::read(bytes) {
+    let (length, header_len) = match varint::read_varint(bytes) {
         Ok((length, header_len)) => (usize::try_from(length).unwrap_or(usize::MAX), header_len),
         Err(VarintError::Truncated) => return Ok(None),
         Err(VarintError::Overflow) => return Err(corrupt("invalid length")),

@@ -12,7 +12,7 @@ use super::*;
 use crate::DecodeError;
 use crate::wire::{Kind, WireReader, decode_zigzag as unzigzag};
 
-/// Reads bits, most significant first.
+/// A reader of the bits of a remote read chunk, most significant bit first.
 struct BitReader<'a> {
     bytes: &'a [u8],
     position: usize,
@@ -141,8 +141,9 @@ fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
     let buckets = |spans: &[Span]| spans.iter().map(|span| span.length as usize).sum::<usize>();
     let positive = buckets(&layout.positive_spans);
     let negative = buckets(&layout.negative_spans);
-    // The columns are the count, the zero count, and the positive and negative buckets. Integer
-    // columns hold (value, delta).
+    // A histogram chunk encodes these fields per sample: the count, the zero count, and each
+    // positive and negative bucket. For an integer field, the decoder keeps its last (value,
+    // delta).
     let columns = 2 + positive + negative;
     let mut integers = vec![(0i64, 0i64); columns];
     let mut floats = vec![(0.0f64, (0, 0)); columns];
@@ -248,7 +249,7 @@ fn test_histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool
 
 proptest! {
     #[test]
-    fn arbitrary_floats_and_timestamps_round_trip(
+    fn arbitrary_floats_and_timestamps_round_trip_through_xor_chunks(
         start in -(1i64 << 50)..1i64 << 50,
         samples in proptest::collection::vec((1i64..2_000_000, any::<u64>(), any::<bool>()), 1..400),
     ) {
@@ -262,7 +263,7 @@ proptest! {
         }
 
         let data = test_series(timestamps, values);
-        let chunks = encode_chunks(&data);
+        let chunks = encode_samples_as_chunks(&data);
         prop_assert_eq!(chunks.len(), data.timestamps.len().div_ceil(120));
         let found: Vec<_> = chunks.iter().flat_map(decode_xor_chunk).collect();
         let expected: Vec<_> = data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
@@ -270,7 +271,7 @@ proptest! {
     }
 
     #[test]
-    fn histograms_of_all_kinds_round_trip(
+    fn histograms_of_all_kinds_round_trip_through_remote_read_chunks(
         samples in proptest::collection::vec((any::<[u8; 3]>(), 0u8..12, any::<bool>(), any::<bool>(), 1i64..100_000), 1..200),
         growing in any::<bool>(),
     ) {
@@ -299,7 +300,7 @@ proptest! {
         }
 
         let mut position = 0;
-        for chunk in encode_chunks(&data) {
+        for chunk in encode_samples_as_chunks(&data) {
             prop_assert_eq!(chunk.min_time, data.timestamps[position]);
             if chunk.kind == ChunkKind::Xor {
                 position += decode_xor_chunk(&chunk).len();
@@ -331,7 +332,7 @@ proptest! {
 
     #[test]
     fn decoding_random_read_requests_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = decode(&bytes);
+        let _ = decode_remote_read_request(&bytes);
     }
 }
 
@@ -339,7 +340,7 @@ proptest! {
 fn xor_chunk_has_the_expected_bytes() {
     // Samples ten seconds apart: the second repeats the first value, and the third changes it.
     let data = test_series(vec![1_000, 11_000, 21_000], vec![1.0, 1.0, 2.0]);
-    let chunk = &encode_chunks(&data)[0];
+    let chunk = &encode_samples_as_chunks(&data)[0];
     assert_eq!((chunk.kind, chunk.min_time, chunk.max_time), (ChunkKind::Xor, 1_000, 21_000));
 
     let expected = [
@@ -367,7 +368,7 @@ fn xor_chunk_has_the_expected_bytes() {
     assert_eq!(chunk.bytes, expected);
 }
 
-fn build_read_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
+fn build_remote_read_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
     let mut writer = WireWriter::default();
     for matchers in queries {
         writer.write_message(1, |query| {
@@ -388,42 +389,42 @@ fn build_read_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec
 }
 
 #[test]
-fn requests_are_decoded_or_rejected_with_a_reason() {
+fn remote_read_requests_are_decoded_or_rejected_with_a_reason() {
     let request =
-        decode(&build_read_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
+        decode_remote_read_request(&build_remote_read_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
     assert_eq!(request.response, ResponseKind::Chunks);
     assert_eq!(request.queries.len(), 2);
     assert_eq!(request.queries[0].range, model::TimeRange::from_inclusive_bounds(1_000, 2_000));
     assert_eq!(request.queries[0].matchers[1].match_op(), MatchOp::NotRegex);
-    assert_eq!(decode(&build_read_request(&[], &[])).unwrap().response, ResponseKind::Samples);
+    assert_eq!(decode_remote_read_request(&build_remote_read_request(&[], &[])).unwrap().response, ResponseKind::Samples);
 
-    let decode_error = |body: &[u8]| decode(body).unwrap_err().to_string();
+    let decode_error = |body: &[u8]| decode_remote_read_request(body).unwrap_err().to_string();
     assert!(
-        decode_error(&build_read_request(&[], &[9]))
+        decode_error(&build_remote_read_request(&[], &[9]))
             .contains("does not support any of the requested response types: [9]")
     );
-    assert!(decode_error(&build_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
-    assert!(decode_error(&build_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
-    assert!(decode_error(&build_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
+    assert!(decode_error(&build_remote_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
+    assert!(decode_error(&build_remote_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
+    assert!(decode_error(&build_remote_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
 
     let too_many_queries: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
     assert!(
-        decode_error(&build_read_request(&too_many_queries, &[])).contains("101 is over the limit of 100")
+        decode_error(&build_remote_read_request(&too_many_queries, &[])).contains("101 is over the limit of 100")
     );
     let too_many_matchers = vec![(0, "a", "b"); 1_001];
     assert!(
-        decode_error(&build_read_request(&[&too_many_matchers], &[]))
+        decode_error(&build_remote_read_request(&[&too_many_matchers], &[]))
             .contains("1001 is over the limit of 1000")
     );
-    assert!(matches!(decode(&[0x0a, 200]), Err(DecodeError::Wire { .. })));
+    assert!(matches!(decode_remote_read_request(&[0x0a, 200]), Err(DecodeError::Wire { .. })));
 }
 
 #[test]
-fn responses_include_all_samples_and_external_labels() {
+fn remote_read_responses_include_all_samples_and_external_labels() {
     let mut data = test_series(vec![5, 6], vec![-0.0, 1.0]);
     data.histograms.push((1, Arc::new(test_histogram([1, 2, 3], ResetHint::Gauge, true, false))));
     let external = Labels::from_pairs([("a", "other"), ("region", "x")]).unwrap();
-    let body = encode_response(&[vec![encode_time_series(&data, &external)], vec![]]);
+    let body = encode_remote_read_response(&[vec![encode_time_series(&data, &external)], vec![]]);
 
     let mut wire = WireReader::new(&body, "response");
     wire.read_tag().unwrap();
@@ -453,12 +454,12 @@ fn responses_include_all_samples_and_external_labels() {
 }
 
 #[test]
-fn frames_have_length_checksum_and_a_bounded_size() {
+fn streamed_remote_read_frames_have_length_checksum_and_a_bounded_size() {
     let data = test_series(
         (0..1_000).map(|i| i * 15_000).collect(),
         (0..1_000).map(|i| f64::from(i) / 3.0).collect(),
     );
-    let chunks = encode_chunks(&data);
+    let chunks = encode_samples_as_chunks(&data);
     let mut out = Vec::new();
     write_chunked_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
 

@@ -56,7 +56,7 @@ pub fn encode_histogram(timestamp: i64, histogram: &Histogram) -> Vec<u8> {
 
 /// Decodes the output of [`encode_histogram`]. Returns `None` if it is corrupt.
 pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
-    super::histogram::decode(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
+    super::histogram::decode_native_histogram_protobuf(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
 }
 
 /// A series' labels, encoded in advance where the remote write version allows it.
@@ -283,7 +283,7 @@ mod tests {
 
     use super::*;
     use crate::RequestLimits;
-    use crate::remote_write::{decode_v1, decode_v2};
+    use crate::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
 
     fn series_labels_at_index(batch: &WriteBatch, index: usize) -> Labels {
         batch.series_labels(&batch.series[index], &mut LabelsBuilder::new()).unwrap()
@@ -291,7 +291,7 @@ mod tests {
 
     /// Checks that a request of `version` decodes to the data that was added to it.
     #[track_caller]
-    fn assert_round_trip(version: Version) {
+    fn assert_remote_write_request_round_trips(version: Version) {
         let labels = Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
         let series = PreparedSeries::new(labels.clone(), version);
         let metadata = MetricMetadata {
@@ -324,11 +324,11 @@ mod tests {
         let batch = match version {
             Version::V1 => {
                 builder.add_metadata(&metadata);
-                decode_v1(builder.take_encoded_request(), tenant).unwrap()
+                decode_remote_write_v1(builder.take_encoded_request(), tenant).unwrap()
             }
             Version::V2 => {
                 let decoded =
-                    decode_v2(&builder.take_encoded_request(), tenant, &RequestLimits::default(), false)
+                    decode_remote_write_v2(&builder.take_encoded_request(), tenant, &RequestLimits::default(), false)
                         .unwrap();
                 assert_eq!(
                     (&decoded.batch.starts[..], &decoded.batch.histogram_starts[..]),
@@ -348,9 +348,9 @@ mod tests {
     }
 
     #[test]
-    fn requests_round_trip_in_both_versions() {
-        assert_round_trip(Version::V1);
-        assert_round_trip(Version::V2);
+    fn remote_write_v1_and_v2_requests_round_trip() {
+        assert_remote_write_request_round_trips(Version::V1);
+        assert_remote_write_request_round_trips(Version::V2);
     }
 
     #[test]

@@ -158,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digests_are_equal_exactly_when_labels_are_equal(
+        fn series_digests_are_equal_exactly_when_labels_are_equal(
             requests in prop::collection::vec((
                 Just(vec![String::new(), "a".into(), "b".into(), "ab".into(), "a".into(), "é".repeat(70)]).prop_shuffle(),
                 prop::collection::vec(prop::collection::vec([0u32..6, 0u32..6], 0..4), 1..60),

@@ -23,7 +23,7 @@ pub(super) const EXEMPLAR_TOO_LONG: &str = "exemplar labels of more than 4096 by
 /// The error message for an exemplar with invalid labels, such as a duplicate name.
 pub(super) const INVALID_EXEMPLAR_LABELS: &str = "exemplar labels that are not a valid label set";
 
-pub(super) fn decode(
+pub(super) fn decode_remote_write_v1_request(
     mut body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,
@@ -53,7 +53,7 @@ fn empty_v1_write_batch(tenant: TenantId) -> WriteBatch {
 }
 
 /// Decodes the label fields of a series (`labels = 1`, each with `name = 1` and `value = 2`).
-pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
+pub fn decode_remote_write_v1_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
     into.clear();
     let mut wire = WireReader::new(region, "labels");
     let truncated = |wire: &WireReader<'_>| LabelError::Truncated(wire.position);
@@ -89,8 +89,8 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
 
 struct Decoder {
     size: DecodedSize,
-    /// Copies of non-contiguous label fields. They are later appended to the body, at offset
-    /// `spill_offset`.
+    /// Contiguous copies of the label fields of series whose labels are scattered in the request
+    /// body. They are later appended to the body, at offset `spill_offset`.
     spill: Vec<u8>,
     spill_offset: usize,
     batch: WriteBatch,
@@ -119,8 +119,8 @@ impl Decoder {
                     self.batch.metadata.push(entry);
                 }
                 (1 | 3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
-                // These fields exist only in 2.0. Reject them, so that a 2.0 request is not
-                // mistaken for an empty 1.0 request.
+                // Protobuf fields 4 and 5 exist only in remote write 2.0. Reject them, so that a
+                // 2.0 request is not mistaken for an empty 1.0 request.
                 (4 | 5, Kind::Bytes) => return Err(wire.error_at_position("field of a 2.0 request")),
                 (_, kind) => wire.skip_value(kind)?,
             }
@@ -149,7 +149,7 @@ impl Decoder {
             match (field, kind) {
                 (1, Kind::Bytes) => {
                     wire.read_byte_range()?;
-                    wire.position = skip_short_label_fields(wire.buf, wire.position, wire.end);
+                    wire.position = skip_label_fields_with_one_byte_length(wire.buf, wire.position, wire.end);
                     let fields = start..wire.position;
                     if labels.is_empty() {
                         labels = fields;
@@ -182,7 +182,7 @@ impl Decoder {
                 },
                 (4, Kind::Bytes) => {
                     let (histogram, timestamp, _) =
-                        histogram::decode(wire.read_message("timeseries.histograms")?)?;
+                        histogram::decode_native_histogram_protobuf(wire.read_message("timeseries.histograms")?)?;
                     self.size.add_histogram(&histogram)?;
                     batch.histograms.push((timestamp, Arc::new(histogram)));
                 }
@@ -208,7 +208,7 @@ impl Decoder {
 /// Skips consecutive label fields from `offset` as long as they have a one-byte length, as nearly
 /// all do. Returns the offset after them.
 #[inline]
-fn skip_short_label_fields(buf: &[u8], mut offset: usize, end: usize) -> usize {
+fn skip_label_fields_with_one_byte_length(buf: &[u8], mut offset: usize, end: usize) -> usize {
     while let Some(&[0x0a, length]) = buf.get(offset..offset + 2)
         && length < 0x80
         && offset + 2 + usize::from(length) <= end
@@ -278,7 +278,7 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static
     }
     let mut builder = LabelsBuilder::new();
     let labels: Result<Labels, LabelError> =
-        decode_labels(&label_fields, &mut builder).and_then(|()| builder.build());
+        decode_remote_write_v1_labels(&label_fields, &mut builder).and_then(|()| builder.build());
     Ok(labels.map(|labels| Exemplar { labels, value, timestamp }).map_err(|_| INVALID_EXEMPLAR_LABELS))
 }
 

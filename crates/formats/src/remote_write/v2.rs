@@ -16,7 +16,7 @@ use crate::limits::DecodedSize;
 use crate::wire::{Kind, WireReader, decode_short_varint};
 use crate::{DecodeError, RequestLimits, fail_if_over_decode_limit};
 
-pub(super) fn decode(
+pub(super) fn decode_remote_write_v2_request(
     body: &[u8],
     tenant: TenantId,
     limits: &RequestLimits,
@@ -95,8 +95,9 @@ struct Decoder {
     type_and_unit_labels: bool,
     symbols: Symbols,
     batch: WriteBatch,
-    /// The batch's label buffer. It and `series` are built here and moved into the batch at the
-    /// end, because the batch may share them and would have to check for that on every change.
+    /// The buffer for the labels of the write batch. It and `series` are moved into the batch only
+    /// at the end, because the batch holds them as shared data and would have to check for other
+    /// owners on every change.
     buffer: Vec<u8>,
     series: Vec<BatchSeries>,
     /// Whether any float sample of the request has a start timestamp.
@@ -137,7 +138,7 @@ impl Decoder {
                 }
                 (3, Kind::Bytes) => {
                     let (histogram, timestamp, start) =
-                        histogram::decode(wire.read_message("timeseries.histograms")?)?;
+                        histogram::decode_native_histogram_protobuf(wire.read_message("timeseries.histograms")?)?;
                     self.size.add_histogram(&histogram)?;
                     self.batch.histograms.push((timestamp, Arc::new(histogram)));
                     self.batch.histogram_starts.push(start);
@@ -154,7 +155,8 @@ impl Decoder {
                     }
                 },
                 (5, Kind::Bytes) => metadata = Some(wire.read_message("timeseries.metadata")?),
-                // The release candidates of 2.0 had one created timestamp for the whole series.
+                // The release candidates of remote write 2.0 had one created timestamp for the
+                // whole series.
                 (6, Kind::Varint) => created_timestamp = read_timestamp(&mut wire)?,
                 (2..=6, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 (_, kind) => wire.skip_value(kind)?,
@@ -240,8 +242,8 @@ impl Decoder {
         Ok(labels.map(|labels| Exemplar { labels, value, timestamp }))
     }
 
-    /// Adds the metadata of the series whose labels are in `self.refs` to the batch, unless it is a
-    /// duplicate. The inner error describes an invalid reference.
+    /// Adds the metadata of the series being decoded to the write batch, unless it is a duplicate.
+    /// The inner error describes an invalid reference into the request's symbol table.
     fn read_metadata(&mut self, mut wire: WireReader<'_>) -> Result<Result<(), &'static str>, DecodeError> {
         let mut kind = MetricKind::Unknown;
         let mut help = 0;
@@ -292,8 +294,8 @@ impl Decoder {
 
     /// Adds the `__type__` and `__unit__` labels to `self.refs`, replacing any that the sender set.
     fn add_type_and_unit_labels(&mut self, kind: MetricKind, unit: u32) {
-        // Reference 0 always means no unit, even in a request without symbols, where it may resolve
-        // to a symbol added by Isobar.
+        // Symbol reference 0 always means no unit. In a request with an empty symbol table, it may
+        // otherwise resolve to a symbol that Isobar itself added.
         let has_unit = unit != 0 && !self.symbols.resolve_symbol(unit).is_empty();
         if kind == MetricKind::Unknown && !has_unit {
             return;
@@ -330,7 +332,8 @@ fn read_label_references(
 ) -> Result<(), DecodeError> {
     wire.try_read_varints(kind, |value| {
         fail_if_over_decode_limit("label references of a series", refs.len() + 1, MAX_REFERENCES)?;
-        // `u32::MAX` is never a valid reference, since no request has that many symbols.
+        // Map an oversized symbol reference to `u32::MAX`, which is never valid, since no request
+        // has that many symbols.
         refs.push(u32::try_from(value).unwrap_or(u32::MAX));
         Ok(())
     })

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
     use crate::text::TextFormat;
 
-    fn assert_converts_to(body: &str, keep_classic: bool, want: &[&str]) {
+    fn assert_classic_histograms_convert_to(body: &str, keep_classic: bool, want: &[&str]) {
         let mut parser =
             CustomBucketsParser::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep_classic);
         let mut got = Vec::new();
@@ -212,7 +212,7 @@ mod tests {
             h_bucket{le=\"1\",a=\"x\"} 2\nh_bucket{le=\"+Inf\",a=\"x\"} 5 # {id=\"1\"} 3\nh_sum{a=\"x\"} 7\nh_count{a=\"x\"} 5\n\
             h_bucket{a=\"y\",le=\"1\"} 0\nh_count{a=\"y\"} 1 10\n\
             # TYPE g gauge\ng 1\nh_bucket{le=\"1\"} 1\n# EOF\n";
-        assert_converts_to(
+        assert_classic_histograms_convert_to(
             body,
             false,
             &[
@@ -223,14 +223,14 @@ mod tests {
             ],
         );
 
-        assert_converts_to(
+        assert_classic_histograms_convert_to(
             "# TYPE h histogram\nh_bucket{le=\"1\"} 2\nh_count 2\n# EOF\n",
             true,
             &["h_bucket{le=\"1\"} 2", "h_count 2", "h 2/0 [1.0] [2.0] None +0"],
         );
 
         // Two histograms whose count and buckets are inconsistent, followed by a valid one.
-        assert_converts_to(
+        assert_classic_histograms_convert_to(
             "# TYPE h histogram\nh_bucket{le=\"+Inf\"} 2\nh_count 3\nh_bucket{b=\"c\",le=\"1\"} 9\nh_count{b=\"c\"} 3\n\
              h_count{d=\"e\"} 3\n# EOF\n",
             false,

@@ -56,10 +56,10 @@ fn decode_and_add_label(
     into: &mut LabelsBuilder,
 ) -> Result<(), LabelError> {
     match part {
-        ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape_text(decode_utf8(name)?, true)),
+        ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape_exposition_text(decode_utf8(name)?, true)),
         ListPart::Pair(name, value) => {
-            let name = unescape_text(decode_utf8(name)?, true);
-            let value = unescape_text(decode_utf8(value)?, true);
+            let name = unescape_exposition_text(decode_utf8(name)?, true);
+            let value = unescape_exposition_text(decode_utf8(value)?, true);
             match (kind, name.as_ref()) {
                 (MetricKind::Histogram, "le") | (MetricKind::Summary, "quantile") => {
                     into.push(&name, &normalize_le_or_quantile(&value));
@@ -81,9 +81,9 @@ fn normalize_le_or_quantile(text: &str) -> Cow<'_, str> {
         .map_or(Cow::Borrowed(text), |value| Cow::Owned(format_bucket_boundary(value)))
 }
 
-/// Returns `text` with the escape sequences `\\`, `
-/// ` and, if `escapes_quotes`, `\"` replaced by their characters. Any other backslash is kept.
-pub(super) fn unescape_text(text: &str, escapes_quotes: bool) -> Cow<'_, str> {
+/// Returns `text` with the escape sequences for a backslash, a line feed and, if `escapes_quotes`,
+/// a double quote replaced by those characters. Any other backslash is kept.
+pub(super) fn unescape_exposition_text(text: &str, escapes_quotes: bool) -> Cow<'_, str> {
     let Some(first) = text.find('\\') else { return Cow::Borrowed(text) };
     let mut out = String::with_capacity(text.len());
     out.push_str(&text[..first]);

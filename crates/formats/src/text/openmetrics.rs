@@ -8,7 +8,7 @@ use crate::DecodeError;
 
 const MISSING_EOF_MESSAGE: &str = "data does not end with # EOF";
 
-pub(super) fn parse_next_entry<'a>(
+pub(super) fn parse_next_openmetrics_line<'a>(
     cursor: &mut Cursor<'a>,
     kind: &mut MetricKind,
 ) -> Result<Option<Entry<'a>>, DecodeError> {
@@ -86,10 +86,10 @@ fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<En
 
     let value = parse_float_after_space(cursor, "expected value after metric")?;
     let mut entry = SeriesEntry { series, kind, value, timestamp: None, exemplar: None };
-    if !is_at_exemplar(cursor) && cursor.peek() == Some(b' ') {
-        entry.timestamp = Some(parse_timestamp(cursor)?);
+    if !is_cursor_at_exemplar(cursor) && cursor.peek() == Some(b' ') {
+        entry.timestamp = Some(parse_openmetrics_timestamp(cursor)?);
     }
-    if is_at_exemplar(cursor) {
+    if is_cursor_at_exemplar(cursor) {
         entry.exemplar = Some(parse_exemplar(cursor)?);
     }
 
@@ -100,7 +100,7 @@ fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<En
     Ok(Entry::Series(entry))
 }
 
-fn is_at_exemplar(cursor: &Cursor<'_>) -> bool {
+fn is_cursor_at_exemplar(cursor: &Cursor<'_>) -> bool {
     cursor.buf[cursor.position..].starts_with(b" # {")
 }
 
@@ -110,7 +110,7 @@ fn parse_exemplar<'a>(cursor: &mut Cursor<'a>) -> Result<ExemplarEntry<'a>, Deco
     cursor.parse_label_list(ListKind::Exemplar, true, |_| {})?;
     let labels = cursor.decode_utf8(start, &cursor.buf[start..cursor.position])?;
     let value = parse_float_after_space(cursor, "expected value after exemplar labels")?;
-    let timestamp = if cursor.peek() == Some(b' ') { Some(parse_timestamp(cursor)?) } else { None };
+    let timestamp = if cursor.peek() == Some(b' ') { Some(parse_openmetrics_timestamp(cursor)?) } else { None };
     Ok(ExemplarEntry { labels, value, timestamp })
 }
 
@@ -127,7 +127,7 @@ fn parse_float_after_space(cursor: &mut Cursor<'_>, expected: &str) -> Result<f6
 }
 
 /// Parses a timestamp in seconds and returns it in milliseconds.
-fn parse_timestamp(cursor: &mut Cursor<'_>) -> Result<i64, DecodeError> {
+fn parse_openmetrics_timestamp(cursor: &mut Cursor<'_>) -> Result<i64, DecodeError> {
     let start = cursor.position;
     let seconds = parse_float_after_space(cursor, "expected timestamp")?;
     if !seconds.is_finite() {

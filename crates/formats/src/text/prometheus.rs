@@ -6,7 +6,7 @@ use super::scan::{Cursor, ListKind, parse_metric_kind};
 use super::{Entry, Escaped, SeriesEntry};
 use crate::DecodeError;
 
-pub(super) fn parse_next_entry<'a>(
+pub(super) fn parse_next_exposition_line<'a>(
     cursor: &mut Cursor<'a>,
     kind: &mut MetricKind,
 ) -> Result<Option<Entry<'a>>, DecodeError> {

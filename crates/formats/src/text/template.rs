@@ -73,7 +73,7 @@ mod tests {
 
     /// Parses `body` and returns its entries without values, the values, and the end offsets of the
     /// sample lines.
-    fn parse_entries_and_values(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
+    fn parse_exposition_with_values_separated(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
         let mut parser = Parser::new(body, format);
         let mut texts = String::new();
         let mut values = Vec::new();
@@ -92,14 +92,14 @@ mod tests {
     }
 
     #[test]
-    fn template_requires_sample_lines_to_end_with_their_value() {
+    fn exposition_fast_path_requires_sample_lines_to_end_with_their_value() {
         let template = |body: &str, ends: &[u32]| Template::new(body.as_bytes(), ends).is_some();
         assert!(template("a 1\n", &[4]) && template("", &[]) && template("# b\na\t1\n#", &[8]));
         assert!(!template("a 1", &[3]) && !template("a 1 \n", &[5]) && !template("a{b=\"c d\"}1\n", &[12]));
     }
 
     #[test]
-    fn template_rejects_changes_other_than_values() {
+    fn exposition_fast_path_rejects_a_scrape_that_differs_in_more_than_values() {
         let body = b"a 1\nb{c=\"d\"} 2\n# EOF\n";
         let template = Template::new(body, &[4, 15]).unwrap();
         let read = |body: &str| {
@@ -124,7 +124,7 @@ mod tests {
         }
     }
 
-    fn arbitrary_line() -> impl Strategy<Value = String> {
+    fn arbitrary_exposition_line() -> impl Strategy<Value = String> {
         let value =
             prop_oneof!["[0-9]{1,3}", "-?[0-9]{1,2}\\.[0-9]{1,2}", "[1-9]e[+-]?[0-9]", "NaN|\\+Inf|-Inf|x"];
         let series = "[ab]|[ab]\\{x=\"[ab ]\"\\}|\\{\"a\",b=\"c\"\\}";
@@ -134,18 +134,19 @@ mod tests {
     }
 
     proptest! {
-        /// Whenever a template accepts a body, the parser finds the same entries and values in it.
+        /// Whenever the fast path for expositions that differ only in their values accepts a body,
+        /// the full parser finds the same entries and values in it.
         #[test]
-        fn exposition_template_yields_the_same_samples_as_the_parser(
-            lines in proptest::collection::vec(arbitrary_line(), 0..6),
-            changes in proptest::collection::vec((any::<proptest::sample::Index>(), arbitrary_line()), 0..3),
+        fn exposition_fast_path_yields_the_same_samples_as_the_full_parser(
+            lines in proptest::collection::vec(arbitrary_exposition_line(), 0..6),
+            changes in proptest::collection::vec((any::<proptest::sample::Index>(), arbitrary_exposition_line()), 0..3),
             values in proptest::collection::vec("[0-9.]{1,4}| 3|1 2|1e2|1\n", 6),
             is_openmetrics in any::<bool>(),
         ) {
             let format = if is_openmetrics { TextFormat::OpenMetrics } else { TextFormat::Prometheus };
             let body = |lines: &[String]| lines.concat() + if is_openmetrics { "# EOF\n" } else { "" };
             let first = body(&lines);
-            let Some((texts, _, ends)) = parse_entries_and_values(first.as_bytes(), format) else { return Ok(()) };
+            let Some((texts, _, ends)) = parse_exposition_with_values_separated(first.as_bytes(), format) else { return Ok(()) };
             let Some(template) = Template::new(first.as_bytes(), &ends) else { return Ok(()) };
 
             let mut second = lines.clone();
@@ -164,7 +165,7 @@ mod tests {
             let second = body(&second);
             let mut read = Vec::new();
             if template.read_sample_values_if_matching(second.as_bytes(), |value| read.push(value.to_bits())) {
-                let (other, values, _) = parse_entries_and_values(second.as_bytes(), format).expect("the second body should parse like the first");
+                let (other, values, _) = parse_exposition_with_values_separated(second.as_bytes(), format).expect("the second body should parse like the first");
                 prop_assert_eq!(other, texts);
                 prop_assert_eq!(values, read);
             } else if second == first {

@@ -7,7 +7,7 @@ use super::write::{TextWriter, openmetrics_to_text};
 use super::*;
 
 /// Parses `body` and returns one line per entry, followed by the error, if any.
-fn parse_to_lines(format: TextFormat, body: &[u8]) -> String {
+fn parse_exposition_to_debug_lines(format: TextFormat, body: &[u8]) -> String {
     let mut parser = Parser::new(body, format);
     let mut out = String::new();
     loop {
@@ -50,68 +50,68 @@ fn format_exposition_entry(entry: &Entry<'_>) -> String {
 }
 
 #[track_caller]
-fn assert_parses_to(format: TextFormat, body: impl AsRef<[u8]>, expected: &[&str]) {
+fn assert_exposition_parses_to(format: TextFormat, body: impl AsRef<[u8]>, expected: &[&str]) {
     let body = body.as_ref();
-    assert_eq!(parse_to_lines(format, body), expected.join("\n"), "{}", String::from_utf8_lossy(body));
+    assert_eq!(parse_exposition_to_debug_lines(format, body), expected.join("\n"), "{}", String::from_utf8_lossy(body));
 }
 
 #[track_caller]
-fn assert_prometheus_parses_to(body: impl AsRef<[u8]>, expected: &[&str]) {
-    assert_parses_to(TextFormat::Prometheus, body, expected);
+fn assert_prometheus_text_parses_to(body: impl AsRef<[u8]>, expected: &[&str]) {
+    assert_exposition_parses_to(TextFormat::Prometheus, body, expected);
 }
 
 #[track_caller]
 fn assert_openmetrics_parses_to(body: impl AsRef<[u8]>, expected: &[&str]) {
-    assert_parses_to(TextFormat::OpenMetrics, body, expected);
+    assert_exposition_parses_to(TextFormat::OpenMetrics, body, expected);
 }
 
 #[test]
-fn prometheus_accepts_valid_input() {
-    assert_prometheus_parses_to("", &[]);
-    assert_prometheus_parses_to("\n \n\t\n", &[]);
-    assert_prometheus_parses_to("a 1", &[r#"{"__name__": "a"} 1.0"#]);
-    assert_prometheus_parses_to("  a\t1  \n", &[r#"{"__name__": "a"} 1.0"#]);
-    assert_prometheus_parses_to(
+fn prometheus_text_parser_accepts_valid_input() {
+    assert_prometheus_text_parses_to("", &[]);
+    assert_prometheus_text_parses_to("\n \n\t\n", &[]);
+    assert_prometheus_text_parses_to("a 1", &[r#"{"__name__": "a"} 1.0"#]);
+    assert_prometheus_text_parses_to("  a\t1  \n", &[r#"{"__name__": "a"} 1.0"#]);
+    assert_prometheus_text_parses_to(
         "go_goroutines 33  \t123123",
         &[r#"{"__name__": "go_goroutines"} 33.0 @123123"#],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "some:rate5m{a_b=\"c\"}1\n",
         &[r#"{"__name__": "some:rate5m", "a_b": "c"} 1.0"#],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "a { q= \"1\", b = \"x\" , } 2 3 ",
         &[r#"{"__name__": "a", "b": "x", "q": "1"} 2.0 @3"#],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "a{b=\"1\" c=\"2\"d=\"3\"} 1",
         &[r#"{"__name__": "a", "b": "1", "c": "2", "d": "3"} 1.0"#],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "a{} +Inf\nb -inf",
         &[r#"{"__name__": "a"} inf"#, r#"{"__name__": "b"} -inf"#],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         r#"a{l="\"bar\" \\ \n \x"} 1"#,
         &["{\"__name__\": \"a\", \"l\": \"\\\"bar\\\" \\\\ \\n \\\\x\"} 1.0"],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "a{l=\"two\nlines\"} 1",
         &["{\"__name__\": \"a\", \"l\": \"two\\nlines\"} 1.0"],
     );
-    assert_prometheus_parses_to("n{a=\"abc\0\"} 1", &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"]);
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to("n{a=\"abc\0\"} 1", &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"]);
+    assert_prometheus_text_parses_to(
         r#"{"utf.8 \"n\"", "l a"="é"} 1"#,
         &["{\"__name__\": \"utf.8 \\\"n\\\"\", \"l a\": \"é\"} 1.0"],
     );
-    assert_prometheus_parses_to(r#"{b="c", "name",} 1"#, &[r#"{"__name__": "name", "b": "c"} 1.0"#]);
-    assert_prometheus_parses_to(r#"a{"b"="c"} 1"#, &[r#"{"__name__": "a", "b": "c"} 1.0"#]);
-    assert_prometheus_parses_to(r#"a{b="1",b="2"} 1"#, &["label name \"b\" appears twice"]);
+    assert_prometheus_text_parses_to(r#"{b="c", "name",} 1"#, &[r#"{"__name__": "name", "b": "c"} 1.0"#]);
+    assert_prometheus_text_parses_to(r#"a{"b"="c"} 1"#, &[r#"{"__name__": "a", "b": "c"} 1.0"#]);
+    assert_prometheus_text_parses_to(r#"a{b="1",b="2"} 1"#, &["label name \"b\" appears twice"]);
 }
 
 #[test]
 fn prometheus_metadata_is_parsed_and_comments_are_skipped() {
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "# HELP a Some \\\\ text\\n \\\"x\\\"\n# \tTYPE a summary\na{quantile=\"0\"} 4.9351e-05\n# HELP n\n# HELP m \n#\n\
          #HELP x y\n# Hrandom\n# HELPER\n# TYPE\n# EOF\n# TYPE \"q u\" untyped",
         &[
@@ -124,7 +124,7 @@ fn prometheus_metadata_is_parsed_and_comments_are_skipped() {
         ],
     );
 
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "# TYPE h histogram\nh_bucket{le=\"1\"} 1\nh_bucket{le=\"+Inf\"} 2\nh_bucket{le=\"1e7\"} 3\nh{quantile=\"1\"} 1\n\
          h_bucket{le=\"x\"} 1",
         &[
@@ -137,77 +137,77 @@ fn prometheus_metadata_is_parsed_and_comments_are_skipped() {
         ],
     );
 
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "# TYPE g gauge\ng{le=\"1\"} 1",
         &["type g gauge", r#"{"__name__": "g", "le": "1"} 1.0"#],
     );
-    assert_prometheus_parses_to("# HELP a foo\0bar", &["help a \"foo\\0bar\""]);
+    assert_prometheus_text_parses_to("# HELP a foo\0bar", &["help a \"foo\\0bar\""]);
 }
 
 #[test]
-fn prometheus_rejects_invalid_input() {
-    assert_prometheus_parses_to("a", &["line 1: expected value after metric, got the end"]);
-    assert_prometheus_parses_to(
+fn prometheus_text_parser_rejects_invalid_input() {
+    assert_prometheus_text_parses_to("a", &["line 1: expected value after metric, got the end"]);
+    assert_prometheus_text_parses_to(
         "b 1\na\nc 2",
         &[r#"{"__name__": "b"} 1.0"#, "line 2: expected value after metric, got the end of the line"],
     );
 
-    assert_prometheus_parses_to("a{b='c'} 1\n", &["line 1: expected label value, got \"'c'} 1\""]);
-    assert_prometheus_parses_to("a{b=\n", &["line 1: expected label value, got the end of the line"]);
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to("a{b='c'} 1\n", &["line 1: expected label value, got \"'c'} 1\""]);
+    assert_prometheus_text_parses_to("a{b=\n", &["line 1: expected label value, got the end of the line"]);
+    assert_prometheus_text_parses_to(
         b"a{\xff=\"foo\"} 1\n",
         &["line 1: expected label name, got \"\u{fffd}=\\\"foo\\\"} 1\""],
     );
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         b"a{b=\"\xff\"} 1\n",
         &["line 1: invalid UTF-8 label value, got \"\\\"\u{fffd}\\\"} 1\""],
     );
-    assert_prometheus_parses_to(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
-    assert_prometheus_parses_to(r#"{"a",b\nc="d"} 1"#, &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#]);
-    assert_prometheus_parses_to("a true\n", &["line 1: invalid number, got \"true\""]);
-    assert_prometheus_parses_to("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
-    assert_prometheus_parses_to("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
-    assert_prometheus_parses_to("{A}0", &["line 1: expected equal, got \"}0\""]);
+    assert_prometheus_text_parses_to(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
+    assert_prometheus_text_parses_to(r#"{"a",b\nc="d"} 1"#, &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#]);
+    assert_prometheus_text_parses_to("a true\n", &["line 1: invalid number, got \"true\""]);
+    assert_prometheus_text_parses_to("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
+    assert_prometheus_text_parses_to("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
+    assert_prometheus_text_parses_to("{A}0", &["line 1: expected equal, got \"}0\""]);
 
-    assert_prometheus_parses_to("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
-    assert_prometheus_parses_to("foo 0x1p-3\n", &["line 1: invalid number, got \"0x1p-3\""]);
-    assert_prometheus_parses_to("foo 0 1_2\n", &["line 1: expected next entry after timestamp, got \"_2\""]);
-    assert_prometheus_parses_to("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
+    assert_prometheus_text_parses_to("foo 0x1p-3\n", &["line 1: invalid number, got \"0x1p-3\""]);
+    assert_prometheus_text_parses_to("foo 0 1_2\n", &["line 1: expected next entry after timestamp, got \"_2\""]);
+    assert_prometheus_text_parses_to("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
+    assert_prometheus_text_parses_to(
         "foo 0 99999999999999999999\n",
         &["line 1: timestamp out of range, got \"99999999999999999999\""],
     );
 
-    assert_prometheus_parses_to(r#"{a="ok"} 1"#, &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#]);
-    assert_prometheus_parses_to("{} 1", &["line 1: metric name not set, got \"{} 1\""]);
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(r#"{a="ok"} 1"#, &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#]);
+    assert_prometheus_text_parses_to("{} 1", &["line 1: metric name not set, got \"{} 1\""]);
+    assert_prometheus_text_parses_to(
         r#"{"a","b"} 1"#,
         &[r#"line 1: metric name already set, got "\"a\",\"b\"} 1""#],
     );
-    assert_prometheus_parses_to(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
+    assert_prometheus_text_parses_to(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
 
-    assert_prometheus_parses_to("# TYPE #\n#EOF\n", &["line 1: expected metric name after TYPE, got \"#\""]);
-    assert_prometheus_parses_to("# HELP #\n#EOF\n", &["line 1: expected metric name after HELP, got \"#\""]);
-    assert_prometheus_parses_to("# TYPE a  counter\n", &["line 1: invalid metric type, got \" counter\""]);
-    assert_prometheus_parses_to("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to("# TYPE #\n#EOF\n", &["line 1: expected metric name after TYPE, got \"#\""]);
+    assert_prometheus_text_parses_to("# HELP #\n#EOF\n", &["line 1: expected metric name after HELP, got \"#\""]);
+    assert_prometheus_text_parses_to("# TYPE a  counter\n", &["line 1: invalid metric type, got \" counter\""]);
+    assert_prometheus_text_parses_to("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
+    assert_prometheus_text_parses_to(
         b"# HELP a \xff\n",
         &["line 1: text is not a valid utf8 string, got \" \u{fffd}\""],
     );
 
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         "a{b=\0\"s\"} 1\n",
         &["line 1: expected label value, got \"\\0\\\"s\\\"} 1\""],
     );
-    assert_prometheus_parses_to("a{b\0=\"s\"} 1\n", &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""]);
-    assert_prometheus_parses_to("a\0{b=\"d\"} 1", &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""]);
-    assert_prometheus_parses_to("a 0 1\0", &["line 1: expected next entry after timestamp, got \"\\0\""]);
+    assert_prometheus_text_parses_to("a{b\0=\"s\"} 1\n", &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""]);
+    assert_prometheus_text_parses_to("a\0{b=\"d\"} 1", &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""]);
+    assert_prometheus_text_parses_to("a 0 1\0", &["line 1: expected next entry after timestamp, got \"\\0\""]);
 
-    assert_prometheus_parses_to("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
-    assert_prometheus_parses_to("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);
-    assert_prometheus_parses_to("<html>", &["line 1: expected a valid start token, got \"<html>\""]);
-    assert_prometheus_parses_to("a{b=\"c\",,} 1", &["line 1: expected label name, got \",} 1\""]);
-    assert_prometheus_parses_to("a{,} 1", &["line 1: expected label name, got \",} 1\""]);
+    assert_prometheus_text_parses_to("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
+    assert_prometheus_text_parses_to("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);
+    assert_prometheus_text_parses_to("<html>", &["line 1: expected a valid start token, got \"<html>\""]);
+    assert_prometheus_text_parses_to("a{b=\"c\",,} 1", &["line 1: expected label name, got \",} 1\""]);
+    assert_prometheus_text_parses_to("a{,} 1", &["line 1: expected label name, got \",} 1\""]);
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn written_exposition_round_trips() {
          {\"utf.8\",x=\"\"} NaN\nbare -0\n"
     );
 
-    assert_prometheus_parses_to(
+    assert_prometheus_text_parses_to(
         text.replace(" -5", " 5"),
         &[
             r#"help up "one\ntwo \\ \"three\"""#,
@@ -374,11 +374,11 @@ proptest! {
         openmetrics in any::<bool>(),
     ) {
         let format = if openmetrics { TextFormat::OpenMetrics } else { TextFormat::Prometheus };
-        parse_to_lines(format, &body);
+        parse_exposition_to_debug_lines(format, &body);
     }
 
     #[test]
-    fn written_series_round_trip(
+    fn series_round_trip_through_the_text_exposition_format(
         name in "\\PC{1,8}", label in "\\PC{1,8}", text in "(.|\n){1,8}", bits in any::<u64>(), timestamp in 0i64..,
     ) {
         prop_assume!(label != model::METRIC_NAME);

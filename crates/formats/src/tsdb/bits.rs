@@ -135,7 +135,8 @@ impl<'a> BitReader<'a> {
     ) -> Result<(), Problem> {
         if has_new_window {
             let window = self.read_bits(11)? as u32;
-            // A count of 64 significant bits does not fit in the 6-bit field and is encoded as 0.
+            // In the XOR float encoding, a count of 64 significant bits does not fit in the 6-bit
+            // field and is encoded as 0.
             let significant = if window & 63 == 0 { 64 } else { window & 63 };
             column.leading = window >> 6;
             column.trailing =

@@ -9,14 +9,14 @@ use model::{Histogram, STALE_NAN_BITS};
 use super::bits::{BitReader, XorColumn};
 use super::{BlockError, Problem, corruption_error_at, histograms};
 
-/// A `limit` for [`decode_chunk`] that no chunk written by Prometheus reaches.
+/// A `limit` for [`decode_tsdb_chunk`] that no chunk written by Prometheus reaches.
 pub const MAX_DECODED_CHUNK: usize = 256 << 20;
 
 /// Decodes a chunk and appends the samples whose timestamps `keep` accepts to `into`. `encoding` is
 /// the encoding number used by segments and remote read. `limit` is the maximum decoded size of
 /// histograms in bytes. Fails unless timestamps strictly increase, including relative to those
 /// already in `into`.
-pub fn decode_chunk(
+pub fn decode_tsdb_chunk(
     encoding: u64,
     bytes: &[u8],
     limit: usize,

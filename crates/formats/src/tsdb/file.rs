@@ -86,7 +86,7 @@ impl ReadBuffer {
     /// Reads the varint at `offset`, and returns it with the offset after it.
     pub(super) fn read_varint(&mut self, file: &impl ReadAt, offset: u64) -> Result<(u64, u64), BlockError> {
         let max_length = self.file_size.saturating_sub(offset).clamp(1, VARINT_BYTES);
-        let read = varint::read(self.read_bytes_at(file, offset, max_length)?);
+        let read = varint::read_varint(self.read_bytes_at(file, offset, max_length)?);
         let (value, length) = read.map_err(|_| corruption_error_at(offset)("invalid length"))?;
         Ok((value, offset + length as u64))
     }
@@ -121,7 +121,7 @@ pub(super) struct RecordReader<'a>(pub(super) &'a [u8]);
 
 impl RecordReader<'_> {
     pub(super) fn read_uvarint(&mut self) -> Result<u64, Problem> {
-        let (value, length) = varint::read(self.0).map_err(|_| "a record ends too early")?;
+        let (value, length) = varint::read_varint(self.0).map_err(|_| "a record ends too early")?;
         self.0 = &self.0[length..];
         Ok(value)
     }

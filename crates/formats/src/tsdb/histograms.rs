@@ -46,8 +46,8 @@ pub(super) fn decode_histogram_chunk(
     }
 
     let layout = Histogram { integer: encoding.has_integer_counts, ..read_bucket_layout(bits)? };
-    let positive_count = count_buckets(&layout.positive_spans)?;
-    let negative_count = count_buckets(&layout.negative_spans)?;
+    let positive_count = count_buckets_in_histogram_spans(&layout.positive_spans)?;
+    let negative_count = count_buckets_in_histogram_spans(&layout.negative_spans)?;
     let columns = 2 + positive_count + negative_count;
     if columns > bits.remaining_bits() {
         return Err("a chunk ends too early");
@@ -171,13 +171,13 @@ fn read_bucket_layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
         byte => f64::from_bits((byte + 1023 - 244) << 52),
     };
     let schema = i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
-    let positive_spans = read_length_prefixed_list(bits, read_bucket_span)?;
-    let negative_spans = read_length_prefixed_list(bits, read_bucket_span)?;
+    let positive_spans = read_length_prefixed_list(bits, read_histogram_bucket_span)?;
+    let negative_spans = read_length_prefixed_list(bits, read_histogram_bucket_span)?;
 
     let mut layout =
         Histogram { zero_threshold, schema, positive_spans, negative_spans, ..Histogram::default() };
     if layout.has_custom_buckets() {
-        layout.custom_values = Some(read_length_prefixed_list(bits, read_custom_boundary)?.into());
+        layout.custom_values = Some(read_length_prefixed_list(bits, read_custom_bucket_boundary)?.into());
     }
     Ok(layout)
 }
@@ -192,21 +192,21 @@ fn read_length_prefixed_list<T>(
     }
 }
 
-fn read_bucket_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
+fn read_histogram_bucket_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
     match (u32::try_from(bits.read_varbit_unsigned()?), i32::try_from(bits.read_varbit()?)) {
         (Ok(length), Ok(offset)) => Ok(Span { offset, length }),
         _ => Err("a histogram has an invalid span"),
     }
 }
 
-fn read_custom_boundary(bits: &mut BitReader<'_>) -> Result<f64, Problem> {
+fn read_custom_bucket_boundary(bits: &mut BitReader<'_>) -> Result<f64, Problem> {
     Ok(match bits.read_varbit_unsigned()? {
         0 => f64::from_bits(bits.read_bits(64)?),
         thousandths => (thousandths - 1) as f64 / 1000.0,
     })
 }
 
-fn count_buckets(spans: &[Span]) -> Result<usize, Problem> {
+fn count_buckets_in_histogram_spans(spans: &[Span]) -> Result<usize, Problem> {
     match spans.iter().map(|span| u64::from(span.length)).sum() {
         count @ ..=MAX_BUCKETS => Ok(count as usize),
         _ => Err("a histogram has too many buckets"),

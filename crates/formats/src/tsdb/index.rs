@@ -92,13 +92,13 @@ impl<F: ReadAt> Index<F> {
         if offset >= self.end {
             return Ok(false);
         }
-        *position = read_series_entry(&self.file, &mut self.scan, offset, into)?;
+        *position = read_tsdb_index_series_entry(&self.file, &mut self.scan, offset, into)?;
         Ok(true)
     }
 
     /// Reads the series with an `id` that [`Index::next_series`] has returned.
     pub fn read_series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
-        read_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
+        read_tsdb_index_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
     }
 
     /// Resolves the labels of a series of this index.
@@ -126,7 +126,7 @@ impl<F: ReadAt> Index<F> {
 }
 
 /// Reads the series entry at `offset` and returns the offset after it.
-fn read_series_entry(
+fn read_tsdb_index_series_entry(
     file: &impl ReadAt,
     buffer: &mut ReadBuffer,
     offset: u64,
@@ -134,12 +134,12 @@ fn read_series_entry(
 ) -> Result<u64, BlockError> {
     let (length, body) = buffer.read_varint(file, offset)?;
     into.id = offset / ALIGNMENT;
-    parse_series_entry(RecordReader(buffer.read_checksummed_record(file, body, length)?), into)
+    parse_tsdb_index_series_entry(RecordReader(buffer.read_checksummed_record(file, body, length)?), into)
         .map_err(corruption_error_at(offset))?;
     Ok(body + length + 4)
 }
 
-fn parse_series_entry(mut fields: RecordReader<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
+fn parse_tsdb_index_series_entry(mut fields: RecordReader<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
     into.symbols.clear();
     into.chunks.clear();
     for _ in 0..fields.read_uvarint()? {

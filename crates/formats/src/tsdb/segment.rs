@@ -3,7 +3,7 @@
 use model::seam::SeriesData;
 
 use super::file::{ReadAt, ReadBuffer};
-use super::{BlockError, decode_chunk};
+use super::{BlockError, decode_tsdb_chunk};
 
 const MAGIC: u32 = 0x85bd_40dd;
 /// The read-ahead size in bytes. The chunks of a series are consecutive, and this covers a few
@@ -38,7 +38,7 @@ impl<F: ReadAt> Segment<F> {
         let (length, body) = self.buffer.read_varint(&self.file, offset.into())?;
         // The stored length of a chunk excludes its encoding byte.
         let chunk = self.buffer.read_checksummed_record(&self.file, body, length.saturating_add(1))?;
-        decode_chunk(chunk[0].into(), &chunk[1..], limit, keep, into).map_err(|error| match error {
+        decode_tsdb_chunk(chunk[0].into(), &chunk[1..], limit, keep, into).map_err(|error| match error {
             BlockError::Corrupt { problem, .. } => BlockError::Corrupt { offset: offset.into(), problem },
             other => other,
         })

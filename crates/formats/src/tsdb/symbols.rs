@@ -102,7 +102,7 @@ impl Group {
     fn from_bytes(bytes: &[u8]) -> Self {
         let mut offset = 0usize;
         let mut offsets = vec![0];
-        while let Some(Ok((length, header))) = bytes.get(offset..).map(model::varint::read) {
+        while let Some(Ok((length, header))) = bytes.get(offset..).map(model::varint::read_varint) {
             offset = (offset + header).saturating_add(length as usize);
             offsets.push(offset as u32);
         }

@@ -1,10 +1,10 @@
 //! Formats integers and floats for the verbs of `fmt`.
 
-use model::number::{format_fixed, format_float_g};
+use model::number::{format_float_with_fixed_decimals, format_float_in_go_g_format};
 use model::regex::is_printable;
 
 use super::Verb;
-use crate::quote::quote_with_delimiter;
+use crate::quote::quote_go_string_with_delimiter;
 
 /// The maximum number of digits computed for a float; all further digits are zero. The limit is
 /// needed because Rust's formatting does not accept every precision that Go's does.
@@ -30,7 +30,7 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
 
     let (digits, prefix) = match verb.letter {
         'c' => return verb.append_padded_to_width(out, &character()),
-        'q' => return verb.append_padded_to_width(out, &quote_with_delimiter(&character(), '\'', verb.plus)),
+        'q' => return verb.append_padded_to_width(out, &quote_go_string_with_delimiter(&character(), '\'', verb.plus)),
         'U' => {
             let digits = format!("{number:04X}");
             let shown = as_char.filter(|c| verb.sharp && is_printable(*c)).map(|c| format!(" '{c}'"));
@@ -71,7 +71,7 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     let decimals = verb.precision.unwrap_or(6);
     let padding = || zero_padding(decimals, MAX_DIGITS);
     let mut text = match (verb.letter, verb.precision) {
-        ('f' | 'F', _) => format_fixed(magnitude, decimals.min(MAX_DIGITS)) + &padding(),
+        ('f' | 'F', _) => format_float_with_fixed_decimals(magnitude, decimals.min(MAX_DIGITS)) + &padding(),
         ('e' | 'E', _) => {
             let (digits, power) = scientific_digits_and_exponent(magnitude, decimals);
             format!("{digits}{}e{power:+03}", padding())
@@ -81,7 +81,7 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
             format!("{mantissa}p{:+}", power - 52)
         }
         ('x' | 'X', precision) => format_hex_float(magnitude, precision),
-        (_, None) => format_float_g(magnitude),
+        (_, None) => format_float_in_go_g_format(magnitude),
         (_, Some(precision)) => format_significant_digits(magnitude, precision.max(1)),
     };
 
@@ -126,7 +126,7 @@ pub(crate) fn format_significant_digits(magnitude: f64, precision: usize) -> Str
     if power < -4 || power >= precision as i64 {
         return format!("{}e{power:+03}", trim(&digits));
     }
-    trim(&format_fixed(magnitude, (precision as i64 - 1 - power) as usize))
+    trim(&format_float_with_fixed_decimals(magnitude, (precision as i64 - 1 - power) as usize))
 }
 
 /// Returns the 53-bit mantissa of a float, and the power of two of its highest bit.

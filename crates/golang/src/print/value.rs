@@ -1,12 +1,12 @@
 //! Formats a template value according to one `fmt` verb, such as `%v` or `%s`.
 
 use super::{MAX_OUTPUT_BYTES, Verb, number};
-use crate::quote::quote_with_delimiter;
+use crate::quote::quote_go_string_with_delimiter;
 use crate::strings::decode_utf8_lossy;
 use crate::value::{BYTE, Value};
 
 /// Formats one argument of `Sprintf` according to `verb`, and appends it to `out`.
-pub(super) fn push_operand(out: &mut String, value: &Value, verb: Verb) {
+pub(super) fn push_formatted_sprintf_argument(out: &mut String, value: &Value, verb: Verb) {
     match (value, verb.letter) {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
         (Value::Nil, 'v' | 'T') => verb.append_padded_to_width(out, "<nil>"),
@@ -153,7 +153,7 @@ fn push_formatted_string(out: &mut String, text: &str, verb: Verb) {
     } else if verb.sharp && !text.contains(needs_escapes) {
         verb.append_padded_to_width(out, &format!("`{text}`"));
     } else {
-        verb.append_padded_to_width(out, &quote_with_delimiter(text, '"', verb.plus));
+        verb.append_padded_to_width(out, &quote_go_string_with_delimiter(text, '"', verb.plus));
     }
 }
 

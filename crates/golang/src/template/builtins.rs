@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::eval::zero_value_for_missing_key;
+use super::eval::zero_value_for_missing_map_key;
 use super::node::Word;
 use super::{Param, Signature};
 use crate::print::{format_value, sprint, sprintf, sprintln};
@@ -28,7 +28,7 @@ pub(super) fn builtin_signature(name: &str) -> Option<Signature> {
 /// Returns the error message of the built-in function `call`, which always fails because no
 /// template value is a function. `word` is the callee as written in the template, or `None` if it
 /// was piped in.
-pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
+pub(super) fn template_call_of_non_function_error(word: Option<&Word>, callee: &Value) -> String {
     let name = match (word, callee.as_text()) {
         _ if matches!(callee, Value::Nil) => return "call of nil".into(),
         (Some(word), _) => word.to_string(),
@@ -39,24 +39,24 @@ pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
 }
 
 /// Calls a built-in function other than `and`, `or` and `call`.
-pub(super) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, String> {
+pub(super) fn call_template_builtin_function(name: &str, arguments: &[Value]) -> Result<Value, String> {
     let bool = |result: Result<bool, String>| result.map(Value::Bool);
     match (name, arguments) {
-        ("eq", [first, others @ ..]) => bool(equals_any_argument(first, others)),
+        ("eq", [first, others @ ..]) => bool(evaluate_template_eq_function(first, others)),
         ("ne", [first, second]) => {
-            bool(equals_any_argument(first, std::slice::from_ref(second)).map(|result| !result))
+            bool(evaluate_template_eq_function(first, std::slice::from_ref(second)).map(|result| !result))
         }
-        ("lt", [first, second]) => bool(compare_values(first, second).map(|o| o == Some(Ordering::Less))),
-        ("ge", [first, second]) => bool(compare_values(first, second).map(|o| o != Some(Ordering::Less))),
-        ("le", [first, second]) => bool(compare_values(first, second).map(is_less_or_equal)),
-        ("gt", [first, second]) => bool(compare_values(first, second).map(|o| !is_less_or_equal(o))),
+        ("lt", [first, second]) => bool(compare_template_values(first, second).map(|o| o == Some(Ordering::Less))),
+        ("ge", [first, second]) => bool(compare_template_values(first, second).map(|o| o != Some(Ordering::Less))),
+        ("le", [first, second]) => bool(compare_template_values(first, second).map(is_less_or_equal)),
+        ("gt", [first, second]) => bool(compare_template_values(first, second).map(|o| !is_less_or_equal(o))),
         ("index", [item, indexes @ ..]) => builtin_index(item, indexes),
         ("slice", [item, indexes @ ..]) => builtin_slice(item, indexes),
         ("len", [item]) => builtin_len(item),
         ("not", [value]) => Ok(Value::Bool(!value.is_truthy())),
-        ("html", values) => Ok(escape_html(&join_arguments(values)).into()),
-        ("js", values) => Ok(escape_js(&join_arguments(values)).into()),
-        ("urlquery", values) => Ok(crate::query_escape(&join_arguments(values)).into()),
+        ("html", values) => Ok(escape_html(&join_template_args_for_escaping(values)).into()),
+        ("js", values) => Ok(escape_js(&join_template_args_for_escaping(values)).into()),
+        ("urlquery", values) => Ok(crate::query_escape(&join_template_args_for_escaping(values)).into()),
         ("print", values) => Ok(sprint(values).into()),
         ("println", values) => Ok(sprintln(values).into()),
         ("printf", [layout, values @ ..]) => Ok(sprintf(layout.as_text().unwrap_or_default(), values).into()),
@@ -69,7 +69,7 @@ fn is_less_or_equal(order: Option<Ordering>) -> bool {
 }
 
 /// Joins the arguments of `html`, `js` and `urlquery` into the string to escape.
-pub(super) fn join_arguments(values: &[Value]) -> String {
+pub(super) fn join_template_args_for_escaping(values: &[Value]) -> String {
     let printable =
         |value: &Value| if matches!(value, Value::Nil) { "<no value>".into() } else { value.clone() };
     match values {
@@ -78,16 +78,16 @@ pub(super) fn join_arguments(values: &[Value]) -> String {
     }
 }
 
-fn incompatible_types_error(first: &Value, second: &Value) -> String {
+fn incompatible_comparison_types_error(first: &Value, second: &Value) -> String {
     format!("incompatible types for comparison: {} and {}", first.type_name(), second.type_name())
 }
 
-fn equals_any_argument(first: &Value, others: &[Value]) -> Result<bool, String> {
+fn evaluate_template_eq_function(first: &Value, others: &[Value]) -> Result<bool, String> {
     if others.is_empty() {
         return Err("missing argument for comparison".into());
     }
     for other in others {
-        if values_equal(first, other)? {
+        if are_template_values_equal(first, other)? {
             return Ok(true);
         }
     }
@@ -100,7 +100,7 @@ fn is_bool_number_or_string(value: &Value) -> bool {
         || value.as_text().is_some()
 }
 
-fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
+fn are_template_values_equal(first: &Value, second: &Value) -> Result<bool, String> {
     use Value::{Bool, Complex, List, Location, Map, Nil, Struct, Time};
     let is_comparable =
         |value: &Value| matches!(value, Time(_) | Location(_)) || is_bool_number_or_string(value);
@@ -111,39 +111,39 @@ fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
         (Time(a), Time(b)) => a == b,
         (Location(a), Location(b)) => a == b,
         _ if is_bool_number_or_string(first) && is_bool_number_or_string(second) => {
-            compare_values(first, second)? == Some(Ordering::Equal)
+            compare_template_values(first, second)? == Some(Ordering::Equal)
         }
         _ if is_bool_number_or_string(first) || is_bool_number_or_string(second) => {
-            return Err(incompatible_types_error(first, second));
+            return Err(incompatible_comparison_types_error(first, second));
         }
         (Struct(a), Struct(b)) if a.kind.name.starts_with('*') && b.kind.name.starts_with('*') => {
             Arc::ptr_eq(a, b)
         }
         (Struct(a), Struct(b)) if b.fields.iter().all(|field| is_comparable(&field.value)) => {
             a.kind == b.kind
-                && a.fields.iter().zip(&b.fields).all(|(a, b)| values_equal(&a.value, &b.value) == Ok(true))
+                && a.fields.iter().zip(&b.fields).all(|(a, b)| are_template_values_equal(&a.value, &b.value) == Ok(true))
         }
         (List(_), List(_)) | (Map(_), Map(_)) | (Struct(_), Struct(_)) => {
-            return Err(format!("non-comparable type {}: {}", format_as_string(second), second.type_name()));
+            return Err(format!("non-comparable type {}: {}", format_with_go_string_verb(second), second.type_name()));
         }
         _ => {
             let a = first.type_name();
             let b = second.type_name();
             return Err(format!(
                 "non-comparable types {}: {a}, {b}: {}",
-                format_as_string(first),
+                format_with_go_string_verb(first),
                 format_value(second)
             ));
         }
     })
 }
 
-fn format_as_string(value: &Value) -> String {
+fn format_with_go_string_verb(value: &Value) -> String {
     sprintf("%s", std::slice::from_ref(value))
 }
 
 /// Orders two values of the same basic kind. Returns `None` if either is NaN.
-fn compare_values(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
+fn compare_template_values(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
     use Value::{Bool, Complex, Float};
     if let (Some(a), Some(b)) = (first.as_integer(), second.as_integer()) {
         return Ok(Some(a.cmp(&b)));
@@ -157,11 +157,11 @@ fn compare_values(first: &Value, second: &Value) -> Result<Option<Ordering>, Str
         _ if !is_bool_number_or_string(first) || !is_bool_number_or_string(second) => {
             Err("invalid type for comparison".into())
         }
-        _ => Err(incompatible_types_error(first, second)),
+        _ => Err(incompatible_comparison_types_error(first, second)),
     }
 }
 
-fn to_bounds_checked_index(index: &Value, max: usize) -> Result<usize, String> {
+fn template_value_to_slice_index(index: &Value, max: usize) -> Result<usize, String> {
     match index {
         Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => usize::try_from(*number)
             .ok()
@@ -181,11 +181,11 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     for index in indexes {
         item = match &item {
             Value::List(list) => {
-                let position = to_bounds_checked_index(index, list.items.len())?;
+                let position = template_value_to_slice_index(index, list.items.len())?;
                 list.items.get(position).cloned().ok_or("reflect: slice index out of range")?
             }
             Value::Text(text) | Value::Markup(_, text) => {
-                let position = to_bounds_checked_index(index, text.len())?;
+                let position = template_value_to_slice_index(index, text.len())?;
                 Value::Named(
                     BYTE,
                     i64::from(*text.as_bytes().get(position).ok_or("reflect: string index out of range")?),
@@ -193,7 +193,7 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
             }
             Value::Map(map) => match index {
                 Value::Text(key) => {
-                    map.entries.get(&**key).cloned().unwrap_or_else(|| zero_value_for_missing_key(map.kind))
+                    map.entries.get(&**key).cloned().unwrap_or_else(|| zero_value_for_missing_map_key(map.kind))
                 }
                 Value::Nil => return Err("value is nil; should be of type string".into()),
                 other => return Err(format!("value has type {}; should be string", other.type_name())),
@@ -218,7 +218,7 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     };
 
     let bound = |number: usize, default: usize| {
-        indexes.get(number).map_or(Ok(default), |index| to_bounds_checked_index(index, len))
+        indexes.get(number).map_or(Ok(default), |index| template_value_to_slice_index(index, len))
     };
     let start = bound(0, 0)?;
     let end = bound(1, len)?;

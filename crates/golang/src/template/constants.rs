@@ -17,26 +17,27 @@ const MARK: &str = "\u{fdd0}";
 pub(super) type Function<'a> = dyn Fn(&[Value]) -> Result<Value, String> + 'a;
 
 /// Returns the value of a string constant, with each `<` replaced by [`CONSTANT_BRACKET`].
-pub(super) fn mark_angle_brackets_as_trusted(constant: &Arc<str>) -> Value {
+pub(super) fn mark_angle_brackets_in_template_constant(constant: &Arc<str>) -> Value {
     if constant.contains('<') { constant.replace('<', MARK).into() } else { Value::Text(constant.clone()) }
 }
 
 /// Applies `escape` to `text`, except for each [`CONSTANT_BRACKET`], which becomes an unescaped
 /// `<`.
-pub(super) fn escape_except_marked_brackets(text: &str, escape: fn(&str) -> String) -> String {
+pub(super) fn escape_except_template_constant_brackets(text: &str, escape: fn(&str) -> String) -> String {
     text.split(CONSTANT_BRACKET).map(escape).collect::<Vec<_>>().join("<")
 }
 
 /// Replaces each [`CONSTANT_BRACKET`] in a value that does not come from the template with U+FFFD,
 /// so that the value cannot forge an unescaped `<`.
 pub(super) fn sanitize_forged_angle_bracket_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
-    replace_trusted_angle_bracket_marks(value, "\u{fffd}", budget)
+    replace_template_constant_bracket_marks(value, "\u{fffd}", budget)
 }
 
-/// Calls a template function with each [`CONSTANT_BRACKET`] in its arguments turned back into `<`.
-/// The result keeps these marks only if a second call, with the marked arguments, gives the same
-/// result apart from the marks.
-pub(super) fn call_preserving_trusted_angle_brackets(
+/// Calls a template function with each [`CONSTANT_BRACKET`] (the mark for a `<` from a template
+/// constant, which stays unescaped) in its arguments turned back into `<`. The result keeps these
+/// marks only if a second call, with the marked arguments, gives the same result apart from the
+/// marks.
+pub(super) fn call_template_function_keeping_bracket_marks(
     function: &Function<'_>,
     marked: &[Value],
     budget: &Budget,
@@ -47,15 +48,16 @@ pub(super) fn call_preserving_trusted_angle_brackets(
 
     let unmarked = marked
         .iter()
-        .map(|value| replace_trusted_angle_bracket_marks(value, "<", budget))
+        .map(|value| replace_template_constant_bracket_marks(value, "<", budget))
         .collect::<Result<Vec<_>, _>>()?;
     let result = function(&unmarked)?;
     let expected = format_value(&result);
     budget.charge_template_execution_steps(expected.len() as u64 / 4)?;
 
     if expected.contains('<') && !result.has_bracket_from_template_constant() {
-        // Also try with the trusted `<` markers turned back into `<` in the first argument only: it
-        // may be a pattern, in which a marker would not match.
+        // To carry the marks for unescaped `<` into the result, call the function with the marked
+        // arguments. Also try with only the first argument unmarked: it may be a pattern, in which
+        // a mark would not match a `<`.
         for arguments in [marked, &[&unmarked[..1], &marked[1..]].concat()] {
             if let Ok(candidate) = function(arguments)
                 && format_value(&candidate).replace(CONSTANT_BRACKET, "<") == expected
@@ -67,7 +69,7 @@ pub(super) fn call_preserving_trusted_angle_brackets(
     sanitize_forged_angle_bracket_marks(&result, budget)
 }
 
-fn replace_trusted_angle_bracket_marks(
+fn replace_template_constant_bracket_marks(
     value: &Value,
     replacement: &str,
     budget: &Budget,
@@ -77,7 +79,7 @@ fn replace_trusted_angle_bracket_marks(
     }
 
     budget.charge_template_execution_steps(1 + value.approximate_size() / 8)?;
-    let replace_in = |value: &Value| replace_trusted_angle_bracket_marks(value, replacement, budget);
+    let replace_in = |value: &Value| replace_template_constant_bracket_marks(value, replacement, budget);
     Ok(match value {
         Value::Text(text) => text.replace(CONSTANT_BRACKET, replacement).into(),
         Value::Markup(kind, text) => Value::Markup(*kind, text.replace(CONSTANT_BRACKET, replacement).into()),

@@ -3,7 +3,7 @@
 use super::exec::{ErrorNode, Exec, ExecResult, Frame};
 use super::node::{Command, Pipe, Word, WordKind};
 use super::{Mode, Param, Signature, builtins, constants, methods};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 use crate::value::{MAX_NESTING, Value};
 
 /// The arguments of a template function call: the operands in the command, and the result of the
@@ -104,7 +104,7 @@ impl<'a> Exec<'a> {
             WordKind::Nil => Ok(Value::Nil),
             WordKind::Bool(flag) => Ok(Value::Bool(*flag)),
             WordKind::Text { value, .. } if matches!(self.mode, Mode::Escaped(_)) => {
-                Ok(constants::mark_angle_brackets_as_trusted(value))
+                Ok(constants::mark_angle_brackets_in_template_constant(value))
             }
             WordKind::Text { value, .. } => Ok(Value::Text(value.clone())),
             WordKind::Number(number) => match &number.value {
@@ -143,8 +143,9 @@ impl<'a> Exec<'a> {
         (arguments, piped): Arguments<'a>,
     ) -> ExecResult<Value> {
         let mut arguments = (arguments, piped);
-        // Whether `receiver`, the value whose field is read next, is an element of a
-        // `map[string]interface {}`. Go's error messages show that type.
+        // Whether `receiver`, the value whose field is read next, came from a
+        // `map[string]interface {}`. If so, error messages name its type as `interface {}`, as Go's
+        // do.
         let mut is_boxed = false;
         for (index, name) in names.iter().enumerate() {
             if is_boxed && matches!(receiver, Value::Nil) {
@@ -173,7 +174,7 @@ impl<'a> Exec<'a> {
         word: &'a Word,
         (arguments, piped): Arguments<'a>,
     ) -> ExecResult<Option<Value>> {
-        if let Some((params, method)) = methods::find_method(receiver, name) {
+        if let Some((params, method)) = methods::find_go_template_method(receiver, name) {
             let mut values = self.eval_arguments(
                 frame,
                 dot,
@@ -189,7 +190,7 @@ impl<'a> Exec<'a> {
                 })
                 .map(Some);
         }
-        if let Some(message) = methods::not_callable_error(receiver, name) {
+        if let Some(message) = methods::uncallable_template_method_error(receiver, name) {
             self.eval_arguments(frame, dot, name, Signature::with_fixed_params(&[]), arguments, piped)?;
             return frame.error_at_current_node(message);
         }
@@ -201,7 +202,7 @@ impl<'a> Exec<'a> {
                 frame.error_at_current_node(format!("{name} is not a method but has arguments"))
             }
             Value::Map(map) => Ok(Some(
-                map.entries.get(name).cloned().unwrap_or_else(|| zero_value_for_missing_key(map.kind)),
+                map.entries.get(name).cloned().unwrap_or_else(|| zero_value_for_missing_map_key(map.kind)),
             )),
             _ => match receiver.get_struct_field(name) {
                 Some(_) if has_arguments => frame
@@ -222,7 +223,7 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         let custom_signature = self.functions.function_signature(name);
         let Some(signature) = custom_signature.or_else(|| builtins::builtin_signature(name)) else {
-            return frame.error_at_current_node(format!("{} is not a defined function", quote(name)));
+            return frame.error_at_current_node(format!("{} is not a defined function", quote_go_string(name)));
         };
         if custom_signature.is_none() && matches!(name, "and" | "or") {
             return self.eval_and_or(frame, dot, name == "or", arguments, piped);
@@ -242,8 +243,8 @@ impl<'a> Exec<'a> {
             &values,
             &|values| match custom_signature {
                 Some(_) => functions.call_function(name, values, budget),
-                None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
-                None => builtins::call_builtin(name, values),
+                None if name == "call" => Err(builtins::template_call_of_non_function_error(arguments.first(), &values[0])),
+                None => builtins::call_template_builtin_function(name, values),
             },
         )
     }
@@ -285,7 +286,7 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         let result = match self.mode {
             Mode::Escaped(_) => {
-                constants::call_preserving_trusted_angle_brackets(function, arguments, self.budget)
+                constants::call_template_function_keeping_bracket_marks(function, arguments, self.budget)
             }
             Mode::Text | Mode::Html => function(arguments),
         };
@@ -408,6 +409,6 @@ fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecRes
 }
 
 /// Returns the value of a missing map key, as with Go's option `missingkey=zero`.
-pub(super) fn zero_value_for_missing_key(kind: &crate::Kind) -> Value {
+pub(super) fn zero_value_for_missing_map_key(kind: &crate::Kind) -> Value {
     if kind.has_string_elements { Value::new_text("") } else { Value::Nil }
 }

@@ -4,7 +4,7 @@ use super::html::Escaper;
 use super::node::{Branch, Command, Node, Pipe, Tree, Word};
 use super::{Budget, Functions, Library, MAX_DEPTH, Mode, TemplateError, constants};
 use crate::print::format_value;
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 use crate::value::Value;
 
 /// The syntax tree node that an execution error is reported at.
@@ -53,14 +53,14 @@ impl Frame<'_> {
             ErrorNode::Action(pipe) => (pipe.offset, format!("{{{{{pipe}}}}}")),
             ErrorNode::Template { offset, name, pipe } => {
                 let pipe = pipe.map(|pipe| format!(" {pipe}")).unwrap_or_default();
-                (offset, format!("{{{{template {}{pipe}}}}}", quote(name)))
+                (offset, format!("{{{{template {}{pipe}}}}}", quote_go_string(name)))
             }
             ErrorNode::Pipe(pipe) => (pipe.offset, pipe.to_string()),
             ErrorNode::Command(command) => (command.0[0].offset, command.to_string()),
             ErrorNode::Word(word) => (word.offset, word.to_string()),
         };
         let position = self.tree.source.format_position(offset);
-        let name = quote(&self.tree.name);
+        let name = quote_go_string(&self.tree.name);
         Err(Box::new(TemplateError(format!("template: {position}: executing {name} at <{node}>: {message}"))))
     }
 
@@ -139,7 +139,7 @@ impl<'a> Exec<'a> {
             Node::Template { offset, name, pipe } => {
                 frame.current_node = ErrorNode::Template { offset: *offset, name, pipe: pipe.as_ref() };
                 let Some(tree) = self.library.find_template(name) else {
-                    return frame.error_at_current_node(format!("template {} not defined", quote(name)));
+                    return frame.error_at_current_node(format!("template {} not defined", quote_go_string(name)));
                 };
                 self.enter_nesting_level(frame)?;
                 let data =
@@ -193,7 +193,7 @@ impl<'a> Exec<'a> {
 
         match self.mode {
             Mode::Escaped(escape) => {
-                self.write_output(frame, &constants::escape_except_marked_brackets(text, escape))
+                self.write_output(frame, &constants::escape_except_template_constant_brackets(text, escape))
             }
             Mode::Text | Mode::Html => self.write_output(frame, text),
         }
@@ -227,7 +227,7 @@ impl<'a> Exec<'a> {
         let scope = frame.variables.len();
 
         let mut is_empty = true;
-        for (key, element) in range_elements(&value, pipe.declared.len())
+        for (key, element) in iterate_template_range_elements(&value, pipe.declared.len())
             .or_else(|message| frame.error_at_current_node(message))?
         {
             is_empty = false;
@@ -259,7 +259,7 @@ impl<'a> Exec<'a> {
 }
 
 /// Returns the keys and elements that `range` visits.
-fn range_elements(
+fn iterate_template_range_elements(
     value: &Value,
     variable_count: usize,
 ) -> Result<Box<dyn Iterator<Item = (Value, Value)> + '_>, String> {

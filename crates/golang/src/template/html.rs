@@ -19,7 +19,7 @@ pub(super) use escaper::Escaper;
 
 use super::node::{Branch, Node, Pipe, Tree, WordKind};
 use super::{Budget, Library, MAX_DEPTH, TemplateError, Trees};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 /// Returns copies of the template `root` and of the templates that it calls, with HTML escapers
 /// added to their actions.
@@ -81,8 +81,8 @@ struct Rewriter<'a> {
     budget: &'a Budget,
     /// The template that is being rewritten.
     tree: &'a Tree,
-    /// For the name of each rewritten template: the context in which it starts, and whether it has
-    /// been called again.
+    /// For the name of each template to which escapers were added: the HTML context in which it
+    /// starts, and whether it has been called again.
     visited: HashMap<String, (Context, bool)>,
     trees: Vec<Tree>,
     /// The `{{break}}` and `{{continue}}` actions found so far in the enclosing `{{range}}` loops.
@@ -144,7 +144,7 @@ impl<'a> Rewriter<'a> {
             (*context, *called_again) = (start.clone(), true);
         } else {
             let tree = self.library.find_template(name).ok_or_else(|| {
-                self.escape_error_at_offset(offset, format!("no such template {}", quote(name)))
+                self.escape_error_at_offset(offset, format!("no such template {}", quote_go_string(name)))
             })?;
             self.depth += 1;
             *context = self.rewrite_template(tree, &mangled, context)?;
@@ -307,7 +307,7 @@ impl<'a> Rewriter<'a> {
             if index + 1 < pipe.commands.len() || in_unquoted_attribute && name == "html" {
                 return Err(self.escape_error_at_offset(
                     pipe.offset,
-                    format!("predefined escaper {} disallowed in template", quote(name)),
+                    format!("predefined escaper {} disallowed in template", quote_go_string(name)),
                 ));
             }
         }
@@ -319,7 +319,8 @@ impl<'a> Rewriter<'a> {
             ));
         };
 
-        // A final `html` or `urlquery` takes the place of the equivalent escaper, so that nothing is escaped twice.
+        // If the pipeline ends with the `html` or `urlquery` function, that takes the place of the
+        // equivalent automatic escaper, so that nothing is escaped twice.
         if let Some(explicit) = explicit_escaper.filter(|_| !escapers.is_empty()) {
             let equivalent =
                 escapers.iter().position(|escaper| escaper.equivalent_builtin_escaper() == Some(explicit));

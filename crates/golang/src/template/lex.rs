@@ -47,9 +47,9 @@ impl Token {
             Kind::Error => self.text.clone(),
             Kind::Keyword | Kind::Dot | Kind::Nil => format!("<{}>", self.text),
             _ if self.text.len() > 10 => {
-                format!("{}...", crate::quote(&self.text.chars().take(10).collect::<String>()))
+                format!("{}...", crate::quote_go_string(&self.text.chars().take(10).collect::<String>()))
             }
-            _ => crate::quote(&self.text),
+            _ => crate::quote_go_string(&self.text),
         }
     }
 }
@@ -144,8 +144,8 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Returns the length of the closing delimiter at the current position, including its trim
-    /// marker.
+    /// Returns the length of the template's closing delimiter (`}}` or ` -}}`) at the current
+    /// position, if there is one.
     fn right_delim_len(&self) -> Option<usize> {
         let rest = self.remaining_text();
         if rest.starts_with("}}") {
@@ -279,7 +279,7 @@ impl<'a> Lexer<'a> {
         let next = rest[len..].chars().next().filter(|c| is_word_char(*c));
         if next.is_some() || !is_valid {
             let text = &rest[..len + next.map_or(0, char::len_utf8)];
-            return Err((format!("bad number syntax: {}", crate::quote(text)), self.offset));
+            return Err((format!("bad number syntax: {}", crate::quote_go_string(text)), self.offset));
         }
         self.emit_token(Kind::Number, len);
         Ok(())

@@ -201,7 +201,7 @@ impl<'a> Library<'a> {
         out: &mut String,
     ) -> Result<(), TemplateError> {
         let Some(root) = self.local.get(name) else {
-            return Err(TemplateError(format!("template: no template {}", crate::quote(name))));
+            return Err(TemplateError(format!("template: no template {}", crate::quote_go_string(name))));
         };
 
         let (escaped, cleaned);
@@ -225,8 +225,8 @@ impl<'a> Library<'a> {
 }
 
 /// Checks that `text` parses as a `text/template` template.
-pub fn check_template(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
-    parse::parse_templates(name, text, functions).map(|_| ())
+pub fn validate_template_syntax(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
+    parse::parse_go_template_definitions(name, text, functions).map(|_| ())
 }
 
 impl Templates {
@@ -238,7 +238,7 @@ impl Templates {
         text: &str,
         functions: &dyn Functions,
     ) -> Result<(), TemplateError> {
-        for (name, tree) in parse::parse_templates(name, text, functions)? {
+        for (name, tree) in parse::parse_go_template_definitions(name, text, functions)? {
             if !self.trees.contains_key(&name) || !tree.is_empty() {
                 self.trees.insert(name, tree);
             }
@@ -278,7 +278,7 @@ impl Templates {
         budget: &Budget,
     ) -> (String, Result<(), TemplateError>) {
         let mut out = String::new();
-        let result = parse::parse_templates(name, text, functions).and_then(|local| {
+        let result = parse::parse_go_template_definitions(name, text, functions).and_then(|local| {
             Library { local: &local, shared: &self.trees }
                 .execute_template(name, data, functions, mode, budget, &mut out)
         });

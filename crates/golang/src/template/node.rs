@@ -6,8 +6,8 @@ use std::sync::Arc;
 use model::number::{parse_float, parse_int_with_base_prefix};
 
 use super::html::Escaper;
-use crate::quote::{quote, unquote_char};
-use crate::strings::parse_uint;
+use crate::quote::{quote_go_string, unquote_go_char_literal};
+use crate::strings::parse_uint_with_base_prefix;
 use crate::value::Value;
 
 /// The source text of a template, kept to compute positions for error messages.
@@ -39,7 +39,8 @@ pub(super) struct Tree {
 pub(super) enum Node {
     Text(String),
     Action(Pipe),
-    /// An action in an HTML template, with the escapers for its context.
+    /// A `{{…}}` action in an HTML template, with the escaping functions that its position in the
+    /// HTML requires.
     Escaped(Pipe, Vec<Escaper>),
     If(Branch),
     With(Branch),
@@ -120,9 +121,9 @@ impl Number {
             |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
 
         if text.starts_with('\'') {
-            let Some(code) = unquote_char(text).map(i64::from) else {
+            let Some(code) = unquote_go_char_literal(text).map(i64::from) else {
                 let is_character =
-                    |end: usize| text.get(..end).and_then(|start| unquote_char(&format!("{start}'")));
+                    |end: usize| text.get(..end).and_then(|start| unquote_go_char_literal(&format!("{start}'")));
                 let has_several_chars = (2..text.len().min(12)).any(|end| is_character(end).is_some());
                 return Err(if has_several_chars {
                     format!("malformed character constant: {text}")
@@ -133,7 +134,7 @@ impl Number {
             return number(Some(code), Some(Value::Int(code)));
         }
 
-        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(parse_complex) {
+        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(parse_complex_number_literal) {
             return number(
                 exact_integer(real).filter(|_| imaginary == 0.0),
                 Some(Value::Complex(real, imaginary)),
@@ -142,7 +143,7 @@ impl Number {
         if let Some(int) = parse_int_with_base_prefix(text) {
             return number(Some(int), Some(Value::Int(int)));
         }
-        if parse_uint(&text.replace('_', "")).is_some_and(|uint| i64::try_from(uint).is_err()) {
+        if parse_uint_with_base_prefix(&text.replace('_', "")).is_some_and(|uint| i64::try_from(uint).is_err()) {
             return number(None, None);
         }
 
@@ -150,15 +151,15 @@ impl Number {
             Ok(float) if text.contains(['.', 'e', 'E', 'p', 'P']) => {
                 number(exact_integer(float), Some(Value::Float(float)))
             }
-            Ok(_) => Err(format!("integer overflow: {}", quote(text))),
-            Err(_) => Err(format!("illegal number syntax: {}", quote(text))),
+            Ok(_) => Err(format!("integer overflow: {}", quote_go_string(text))),
+            Err(_) => Err(format!("illegal number syntax: {}", quote_go_string(text))),
         }
     }
 }
 
 /// Parses the real and imaginary parts of a complex constant without its final `i`, such as `2` or
 /// `1+2`.
-fn parse_complex(text: &str) -> Option<(f64, f64)> {
+fn parse_complex_number_literal(text: &str) -> Option<(f64, f64)> {
     let is_split = |offset: &usize| *offset > 0 && !text[..*offset].ends_with(['e', 'E', 'p', 'P']);
     match text.match_indices(['+', '-']).map(|(offset, _)| offset).find(is_split) {
         Some(offset) => Some((parse_float(&text[..offset]).ok()?, parse_float(&text[offset..]).ok()?)),
@@ -166,7 +167,7 @@ fn parse_complex(text: &str) -> Option<(f64, f64)> {
     }
 }
 
-fn write_field_chain(f: &mut fmt::Formatter<'_>, names: &[String]) -> fmt::Result {
+fn write_dotted_field_names(f: &mut fmt::Formatter<'_>, names: &[String]) -> fmt::Result {
     names.iter().try_for_each(|name| write!(f, ".{name}"))
 }
 
@@ -179,14 +180,14 @@ impl fmt::Display for Word {
             WordKind::Number(number) => f.write_str(&number.text),
             WordKind::Text { literal, .. } => f.write_str(literal),
             WordKind::Function(name) => f.write_str(name),
-            WordKind::Field(names) => write_field_chain(f, names),
+            WordKind::Field(names) => write_dotted_field_names(f, names),
             WordKind::Variable(names) => f.write_str(&names.join(".")),
             WordKind::Chain(word, names) => {
                 match word.kind {
                     WordKind::Pipe(_) => write!(f, "({word})")?,
                     _ => write!(f, "{word}")?,
                 }
-                write_field_chain(f, names)
+                write_dotted_field_names(f, names)
             }
             WordKind::Pipe(pipe) => write!(f, "{pipe}"),
         }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use super::lex::{Kind, Token, tokenize_template};
 use super::node::{Branch, Command, Node, Number, Pipe, Source, Tree, Word, WordKind};
 use super::{Functions, TemplateError, builtins};
-use crate::quote::{quote, unquote};
+use crate::quote::{quote_go_string, unquote_go_string_literal};
 
 /// The maximum nesting depth of blocks and parentheses.
 const MAX_DEPTH: usize = 100;
 
 /// Parses all templates that `text` defines. The text around the definitions becomes the template
 /// `name`.
-pub(super) fn parse_templates(
+pub(super) fn parse_go_template_definitions(
     name: &str,
     text: &str,
     functions: &dyn Functions,
@@ -136,7 +136,7 @@ impl Parser<'_> {
                 if tree.is_empty() {
                     return Ok(());
                 }
-                self.syntax_error(format!("template: multiple definition of template {}", quote(&tree.name)))
+                self.syntax_error(format!("template: multiple definition of template {}", quote_go_string(&tree.name)))
             }
             _ => {
                 self.trees.insert(tree.name.clone(), Arc::new(tree));
@@ -188,7 +188,7 @@ impl Parser<'_> {
 
     fn parse_template_name(&mut self, context: &str) -> ParseResult<String> {
         let token = self.expect_token(Kind::Quoted, context)?;
-        match unquote(&token.text) {
+        match unquote_go_string_literal(&token.text) {
             Some(name) => Ok(name),
             None => self.syntax_error("invalid syntax"),
         }
@@ -428,7 +428,7 @@ impl Parser<'_> {
             names.push(self.next_token().text[1..].to_owned());
         }
 
-        let term_text = quote(&word.to_string());
+        let term_text = quote_go_string(&word.to_string());
         let kind = match word.kind {
             WordKind::Field(mut fields) => {
                 fields.append(&mut names);
@@ -454,7 +454,7 @@ impl Parser<'_> {
                 if self.functions.function_signature(&name).is_none()
                     && builtins::builtin_signature(&name).is_none()
                 {
-                    return self.syntax_error(format!("function {} not defined", quote(&name)));
+                    return self.syntax_error(format!("function {} not defined", quote_go_string(&name)));
                 }
                 WordKind::Function(name)
             }
@@ -462,7 +462,7 @@ impl Parser<'_> {
             Kind::Nil => WordKind::Nil,
             Kind::Variable => {
                 if !self.variables.contains(&token.text) {
-                    return self.syntax_error(format!("undefined variable {}", quote(&token.text)));
+                    return self.syntax_error(format!("undefined variable {}", quote_go_string(&token.text)));
                 }
                 WordKind::Variable(vec![token.text])
             }
@@ -472,7 +472,7 @@ impl Parser<'_> {
                 Ok(number) => WordKind::Number(number),
                 Err(message) => return self.syntax_error(message),
             },
-            Kind::Quoted => match unquote(&token.text) {
+            Kind::Quoted => match unquote_go_string_literal(&token.text) {
                 Some(value) => WordKind::Text { literal: token.text, value: value.into() },
                 None => return self.syntax_error("invalid syntax"),
             },

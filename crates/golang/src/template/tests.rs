@@ -26,12 +26,12 @@ impl Functions for TestFunctions {
     fn call_function(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
         let text = arguments.first().and_then(Value::as_text).unwrap_or_default();
         match name {
-            "up" => Ok(crate::to_upper(text).into()),
+            "up" => Ok(crate::uppercase_like_go(text).into()),
             "safeUrl" => Ok(Value::Markup(Markup::Url, text.into())),
             "tz" if let Value::Time(time) = &arguments[1] => time.in_zone(text).map(Value::Time),
             "toDate" => Time::parse(text, arguments[1].as_text().unwrap()).map(Value::Time),
             "safe" => Ok(Value::Markup(Markup::Html, text.into())),
-            "list" => Ok(Value::any_list(arguments.to_vec())),
+            "list" => Ok(Value::new_untyped_list(arguments.to_vec())),
             _ => Err(format!("no {text}")),
         }
     }
@@ -66,11 +66,11 @@ static ITEM: Kind = Kind::new_type_without_methods("main.Item", false);
 static DATA: Kind = Kind::new_type_without_methods("*main.Data", false);
 
 /// Returns the same data that `tests/oracle/main.go` passes to its templates.
-fn template_data() -> Value {
+fn example_template_data() -> Value {
     let item = |name: &str, value: f64| {
         Value::new_struct(&ITEM, vec![("Name", "Name", name.into()), ("Value", "Value", Value::Float(value))])
     };
-    let any = Value::any_list(vec![Value::Int(1), "s".into()]);
+    let any = Value::new_untyped_list(vec![Value::Int(1), "s".into()]);
     let fields = vec![
         ("Name", "web".into()),
         ("Labels", Value::new_string_map(&KV, [("job", "api"), ("a", "<b>")])),
@@ -80,24 +80,24 @@ fn template_data() -> Value {
         ("F", Value::Float(1_234_567.0)),
         ("At", Value::Time(Time::from_ms(1_766_080_513_120))),
         ("For", Value::Duration(90_000_000_000)),
-        ("Any", Value::any_map([("k".to_owned(), any)].into())),
+        ("Any", Value::new_untyped_map([("k".to_owned(), any)].into())),
         ("Bad", r#""><script>alert('x')</script> a+b&c"#.into()),
     ];
     Value::new_struct(&DATA, fields.into_iter().map(|(name, value)| (name, name, value)).collect())
 }
 
-fn execute_with_test_data(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
+fn execute_template_with_test_data(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
     let budget = Budget::new(Limits { steps: 1_000_000, output: 100_000 });
-    Templates::default().parse_and_execute("t", text, &template_data(), &TestFunctions, mode, &budget)
+    Templates::default().parse_and_execute("t", text, &example_template_data(), &TestFunctions, mode, &budget)
 }
 
 fn render_template(text: &str, mode: Mode) -> Result<String, String> {
-    let (out, result) = execute_with_test_data(text, mode);
+    let (out, result) = execute_template_with_test_data(text, mode);
     result.map(|()| out).map_err(|error| error.0)
 }
 
 #[test]
-fn recorded_cases_match_go() {
+fn template_output_matches_results_recorded_from_go() {
     let cases = include_str!("../../tests/oracle/cases.txt");
     let mut mismatches = Vec::new();
     let mut count = 0;

@@ -99,7 +99,7 @@ impl Location {
         match &self.0 {
             None => "time.UTC".into(),
             Some(zone) if zone.is_local => "time.Local".into(),
-            Some(zone) => format!("time.Location({})", crate::quote(&zone.name)),
+            Some(zone) => format!("time.Location({})", crate::quote_go_string(&zone.name)),
         }
     }
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::layout::{LayoutElement, NumericField, Pad, find_next_time_layout_element};
 use super::{DAYS, Location, MONTHS, Time, days_since_epoch};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 enum ParseError {
     /// The input does not match the expected element of the time layout.
@@ -19,9 +19,9 @@ impl Time {
     /// Parses `text` with a Go time layout, like `time.ParseInLocation`. The time is in UTC unless
     /// the text has an offset.
     pub fn parse(layout: &str, text: &str) -> Result<Self, String> {
-        let invalid = |reason: &str| format!("parsing time {}: {reason}", quote(text));
+        let invalid = |reason: &str| format!("parsing time {}: {reason}", quote_go_string(text));
         let mismatch = |found: &str, expected: &str| {
-            let [text, layout, found, expected] = [text, layout, found, expected].map(quote);
+            let [text, layout, found, expected] = [text, layout, found, expected].map(quote_go_string);
             format!("parsing time {text} as {layout}: cannot parse {found} as {expected}")
         };
 
@@ -52,7 +52,7 @@ impl Time {
         }
 
         if !parser.rest.is_empty() {
-            return Err(invalid(&format!("extra text: {}", quote(parser.rest))));
+            return Err(invalid(&format!("extra text: {}", quote_go_string(parser.rest))));
         }
         parser.to_time().map_err(invalid)
     }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::cursor::Mark;
 use super::syntax::{Document, Id, Syntax, Tag};
-use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, max_depth_error, resolve};
+use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, yaml_nesting_too_deep_error, resolve};
 
 /// The number of values that YAML aliases may expand to regardless of their share of the document.
 /// A tree of that size takes less than 100 MB.
@@ -13,8 +13,8 @@ const FREE_ALIASED_NODES: usize = 400_000;
 const MAX_ALIASED_BYTES: usize = 64 << 20;
 
 /// Configuration keys whose mapping values are combined, rather than replaced, when they override a
-/// key from a `<<` merge. go-yaml v2 decodes both values into the same field, and the Go types of
-/// these keys do not reset themselves first.
+/// key from a YAML `<<` merge. This imitates go-yaml v2, which decodes both values into the same Go
+/// struct or map without clearing it in between.
 const ACCUMULATING_KEYS: [&str; 23] = [
     "attach_metadata",
     "attributes",
@@ -65,7 +65,7 @@ impl Expander<'_> {
     ) -> Result<Node, YamlError> {
         let (syntax, mark) = &self.nodes[id];
         if depth > MAX_DEPTH {
-            return Err(max_depth_error(alias.unwrap_or(*mark)));
+            return Err(yaml_nesting_too_deep_error(alias.unwrap_or(*mark)));
         }
         self.node_count += 1;
         if let Some(alias) = alias {
@@ -162,8 +162,8 @@ impl Expander<'_> {
         let mut explicit = explicit.into_iter();
         let mut applied = 0;
         for (before, entries) in merged {
-            // In v2 a merge overrides the keys before it. In v3 the mapping's explicit keys always
-            // win.
+            // In go-yaml v2, a `<<` merge overrides the keys written before it. In go-yaml v3, the
+            // mapping's explicit keys always win.
             if self.version == Version::V2 {
                 result.extend(explicit.by_ref().take(before - applied));
                 applied = before;
@@ -195,8 +195,8 @@ type Entries = Vec<(Node, Node)>;
 /// Builds a YAML mapping in which later keys override earlier ones.
 struct MappingMerger {
     version: Version,
-    /// Each key, its latest value, and the entries of its earlier values that are still to be
-    /// combined with that value (see [`ACCUMULATING_KEYS`]).
+    /// Each key of the YAML mapping, its latest value, and the entries of its overridden values if
+    /// the key combines them instead of replacing them (see [`ACCUMULATING_KEYS`]).
     pairs: Vec<(Node, Node, Entries)>,
     positions: HashMap<String, usize>,
 }

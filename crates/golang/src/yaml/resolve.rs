@@ -60,7 +60,7 @@ pub(super) fn parse_integer_literal(text: &str) -> Option<i128> {
     let digits = starts_like_a_number(text).then(|| text.replace('_', ""))?;
     parse_int_with_base_prefix(&digits)
         .map(i128::from)
-        .or_else(|| crate::strings::parse_uint(&digits).map(i128::from))
+        .or_else(|| crate::strings::parse_uint_with_base_prefix(&digits).map(i128::from))
 }
 
 /// Parses any number literal as a float.

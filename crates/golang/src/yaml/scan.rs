@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use super::cursor::{Cursor, Mark, is_blank, starts_with_separator};
-use super::{MAX_DEPTH, YamlError, max_depth_error, scalar};
+use super::{MAX_DEPTH, YamlError, yaml_nesting_too_deep_error, scalar};
 
 /// The maximum length in characters of a YAML mapping key that is not introduced by `?`. This
 /// bounds the token queue.
@@ -70,12 +70,12 @@ pub(super) struct Scanner<'a> {
 
 type ScanResult<T = ()> = Result<T, YamlError>;
 
-fn is_name_char(c: char) -> bool {
+fn is_alphanumeric_underscore_or_dash(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
 }
 
 fn is_uri_char(c: char) -> bool {
-    is_name_char(c) || ";/?:@&=+$,.!~*'()[]%".contains(c)
+    is_alphanumeric_underscore_or_dash(c) || ";/?:@&=+$,.!~*'()[]%".contains(c)
 }
 
 impl<'a> Scanner<'a> {
@@ -122,8 +122,9 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Returns the token that may start a mapping key at flow nesting depth `level`. Discards it
-    /// instead if the cursor is on a later line or more than [`MAX_KEY_COLUMNS`] past it.
+    /// Returns the token that may start a YAML mapping key inside `level` open `[` or `{`. Discards
+    /// it instead if the scanner has reached a later line or is more than [`MAX_KEY_COLUMNS`] past
+    /// it.
     fn possible_mapping_key(&mut self, level: usize) -> ScanResult<Option<KeyCandidate>> {
         let now = self.cursor.mark;
         let is_stale = |candidate: KeyCandidate| {
@@ -169,8 +170,8 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Starts a block mapping or sequence at `mark`, if `mark` is indented further than the
-    /// enclosing block collection.
+    /// Starts a YAML block mapping or sequence at the text position `mark`, if that is indented
+    /// further than the enclosing one.
     fn open_block_collection(&mut self, token: Token<'a>, mark: Mark, position: usize) {
         if self.flow_nesting_depth() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
             self.indents.push(mark.column);
@@ -257,7 +258,7 @@ impl<'a> Scanner<'a> {
                 self.candidates.push(None);
                 self.key_allowed = true;
                 if self.flow_nesting_depth() > MAX_DEPTH {
-                    return Err(max_depth_error(self.cursor.mark));
+                    return Err(yaml_nesting_too_deep_error(self.cursor.mark));
                 }
                 if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
             }
@@ -344,7 +345,7 @@ impl<'a> Scanner<'a> {
 
     fn scan_anchor_name(&mut self) -> ScanResult<&'a str> {
         self.cursor.take_bytes(1);
-        let name = self.cursor.take_while(is_name_char);
+        let name = self.cursor.take_while(is_alphanumeric_underscore_or_dash);
         let rest = self.cursor.remaining_text();
         if name.is_empty()
             || !(starts_with_separator(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
@@ -367,7 +368,7 @@ impl<'a> Scanner<'a> {
             }
             ("", suffix)
         } else {
-            let after_name = rest[1..].trim_start_matches(is_name_char);
+            let after_name = rest[1..].trim_start_matches(is_alphanumeric_underscore_or_dash);
             let len = if after_name.starts_with('!') { rest.len() - after_name.len() + 1 } else { 1 };
             (self.cursor.take_bytes(len), self.cursor.take_while(is_uri_char))
         };

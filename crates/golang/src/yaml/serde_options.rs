@@ -11,7 +11,7 @@ const MAX_EVENTS: usize = 10_000_000;
 /// Returns the parser options for users' files. Alias expansion and depth are limited, and the
 /// caller must limit the file size. There are no limits on comments, groups or uses of an anchor
 /// that a large file could reach. Errors show no part of the text, which may be a secret.
-pub fn serde_parser_options() -> serde_saphyr::Options {
+pub fn serde_yaml_parser_options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         with_snippet: false,
         emit_comments: false,

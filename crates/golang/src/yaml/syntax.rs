@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::cursor::Mark;
 use super::scan::{Scanner, Token};
-use super::{MAX_DEPTH, MAX_NODES, YamlError, max_depth_error};
+use super::{MAX_DEPTH, MAX_NODES, YamlError, yaml_nesting_too_deep_error};
 
 /// The tag prefix that the YAML shorthand `!!` stands for.
 const CORE_PREFIX: &str = "tag:yaml.org,2002:";
@@ -49,7 +49,7 @@ pub(super) struct Document {
     pub(super) ignored: Option<Mark>,
 }
 
-pub(super) fn parse_first_document(text: &str) -> Result<Document, YamlError> {
+pub(super) fn parse_first_yaml_document(text: &str) -> Result<Document, YamlError> {
     let mut parser = Parser {
         scanner: Scanner::new(text),
         nodes: Vec::new(),
@@ -136,7 +136,7 @@ impl<'a> Parser<'a> {
         }
 
         match self.scanner.peek()? {
-            (token, mark) if is_document_boundary(token) => self.add_yaml_node(EMPTY, mark)?,
+            (token, mark) if is_yaml_document_boundary(token) => self.add_yaml_node(EMPTY, mark)?,
             _ => self.parse_yaml_node(NodeContext::Block)?,
         };
         self.next_token_position()
@@ -146,7 +146,7 @@ impl<'a> Parser<'a> {
         loop {
             match self.scanner.peek() {
                 Ok((Token::StreamEnd, _)) => return None,
-                Ok((token, _)) if is_document_boundary(token) => self.scanner.next_token().ok()?,
+                Ok((token, _)) if is_yaml_document_boundary(token) => self.scanner.next_token().ok()?,
                 Ok((_, mark)) => return Some(mark),
                 Err(error) => return Some(Mark { line: error.line as usize - 1, ..Mark::default() }),
             };
@@ -206,7 +206,7 @@ impl<'a> Parser<'a> {
 
         self.depth += 1;
         if self.depth > MAX_DEPTH + 1 {
-            return Err(max_depth_error(start));
+            return Err(yaml_nesting_too_deep_error(start));
         }
         self.nodes[id].0 = match self.scanner.peek()? {
             (Token::BlockEntry, _) if context == NodeContext::BlockMapping => {
@@ -242,7 +242,7 @@ impl<'a> Parser<'a> {
     fn map_to_unclosed_bracket_error(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
         match self.scanner.peek_queued_token() {
             Some((token, mark))
-                if is_document_boundary(token) && mark.error_at_position(&error.message) == error =>
+                if is_yaml_document_boundary(token) && mark.error_at_position(&error.message) == error =>
             {
                 open.error_at_position(format!("unclosed bracket '{bracket}'"))
             }
@@ -361,7 +361,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-fn is_document_boundary(token: &Token<'_>) -> bool {
+fn is_yaml_document_boundary(token: &Token<'_>) -> bool {
     use Token::{DocumentEnd, DocumentStart, StreamEnd, TagDirective, VersionDirective};
     matches!(token, StreamEnd | DocumentStart | DocumentEnd | VersionDirective | TagDirective { .. })
 }

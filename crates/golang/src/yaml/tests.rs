@@ -3,20 +3,20 @@
 use super::*;
 
 fn yaml_to_json(text: &str, version: Version) -> String {
-    crate::to_json(
-        &parse_with_version(text, version).unwrap_or_else(|error| panic!("{text:?}: {error}")).to_value(),
+    crate::encode_go_value_as_json(
+        &parse_as_go_yaml_version(text, version).unwrap_or_else(|error| panic!("{text:?}: {error}")).to_value(),
     )
     .unwrap()
 }
 
-fn parse_error_message(text: &str) -> String {
-    let YamlError { line, column, message } = parse(text).unwrap_err();
+fn yaml_parse_error_text(text: &str) -> String {
+    let YamlError { line, column, message } = parse_yaml_document(text).unwrap_err();
     format!("{line}:{column}: {message}")
 }
 
 #[test]
-fn scalars_keep_their_spelling_and_position() {
-    let node = parse("a: 1.10\nb:\n  - yes\n  - 'x'\n  - ~\nc: {d: 0x10}\n").unwrap();
+fn yaml_scalars_keep_their_source_text_and_position() {
+    let node = parse_yaml_document("a: 1.10\nb:\n  - yes\n  - 'x'\n  - ~\nc: {d: 0x10}\n").unwrap();
     let Kind::Map(pairs) = &node.kind else { panic!("{node:?}") };
     assert_eq!((pairs[0].1.scalar_text(), pairs[0].1.line, pairs[0].1.column), (Some("1.10"), 1, 4));
 
@@ -24,12 +24,12 @@ fn scalars_keep_their_spelling_and_position() {
     assert_eq!(items.iter().map(Node::scalar_text).collect::<Vec<_>>(), [Some("yes"), Some("x"), Some("")]);
     assert_eq!((items[1].line, items[1].column), (4, 5));
 
-    assert_eq!(crate::to_json(&node.to_value()).unwrap(), r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#);
-    assert_eq!(parse("").unwrap().kind, Kind::Null);
+    assert_eq!(crate::encode_go_value_as_json(&node.to_value()).unwrap(), r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#);
+    assert_eq!(parse_yaml_document("").unwrap().kind, Kind::Null);
 }
 
 #[test]
-fn accepts_the_same_syntax_as_go_yaml() {
+fn yaml_parser_accepts_the_same_syntax_as_go_yaml() {
     for (text, expected) in [
         ("a:\n  b: 'x\n  y\n\nz'\n", r#"{"a":{"b":"x y\nz"}}"#),
         ("a: \"x\n\ty \\\n  z\"#c\nb: 'c'#d", r#"{"a":"x y z","b":"c"}"#),
@@ -61,10 +61,10 @@ fn accepts_the_same_syntax_as_go_yaml() {
 }
 
 #[test]
-fn json_and_tabs_on_empty_lines_are_accepted() {
+fn yaml_parser_accepts_json_escapes_and_tabs_on_empty_lines() {
     assert_eq!(yaml_to_json(r#"["\/\ud83d\ude00"]"#, Version::V2), r#"["/😀"]"#);
     assert_eq!(yaml_to_json("# a\n\t# b\nc: d\n\t\ne: f", Version::V3), r#"{"c":"d","e":"f"}"#);
-    let node = parse("{y: \"a\\N b\", n: [~, 1]}").unwrap();
+    let node = parse_yaml_document("{y: \"a\\N b\", n: [~, 1]}").unwrap();
     assert_eq!(node.to_flow_yaml(), r#"{"y": "a\u0085 b", "n": [~, "1"]}"#);
 }
 
@@ -72,8 +72,8 @@ fn json_and_tabs_on_empty_lines_are_accepted() {
 fn merge_key_precedence_depends_on_go_yaml_version() {
     let merged = |mapping: &str, version| {
         let text = format!("[&a {{k: 1, params: {{x: 1}}, labels: {{x: 1}}}}, &b {{k: 2}}, {mapping}]");
-        let Kind::List(items) = parse_with_version(&text, version).unwrap().kind else { panic!("{text}") };
-        crate::to_json(&items[2].to_value()).unwrap()
+        let Kind::List(items) = parse_as_go_yaml_version(&text, version).unwrap().kind else { panic!("{text}") };
+        crate::encode_go_value_as_json(&items[2].to_value()).unwrap()
     };
 
     assert_eq!(merged("{k: 3, <<: *b}", Version::V2), r#"{"k":2}"#);
@@ -87,7 +87,7 @@ fn merge_key_precedence_depends_on_go_yaml_version() {
 }
 
 #[test]
-fn errors_report_position_without_leaking_values() {
+fn yaml_errors_report_position_without_leaking_values() {
     for (text, expected) in [
         ("a: 1\na: 2", "2:1: duplicate mapping key: a"),
         ("a: [1,\n {b: [2]\n", "2:2: unclosed bracket '{'"),
@@ -105,34 +105,34 @@ fn errors_report_position_without_leaking_values() {
         ("<<: 1", "1:5: map merge requires map or sequence of maps as the value"),
         ("a: {{ b }}", "1:5: invalid map key: expected a scalar"),
     ] {
-        assert_eq!(parse_error_message(text), expected, "{text:?}");
+        assert_eq!(yaml_parse_error_text(text), expected, "{text:?}");
     }
 }
 
 #[test]
-fn nesting_depth_and_alias_expansion_are_limited() {
+fn yaml_nesting_depth_and_alias_expansion_are_limited() {
     for open in ["[", "{a: ", "- ", "? ", "[a: "] {
-        assert!(parse_error_message(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
+        assert!(yaml_parse_error_text(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
     }
-    assert!(parse(&format!("{}x", "- ".repeat(MAX_DEPTH))).is_ok());
+    assert!(parse_yaml_document(&format!("{}x", "- ".repeat(MAX_DEPTH))).is_ok());
 
     let chain = |count: usize, item: &str| -> String {
         let line = |n: usize| format!("- &a{} {}\n", n + 1, item.replace('@', &format!("*a{n}")));
         format!("- &a0 {{}}\n{}", (0..count).map(line).collect::<String>())
     };
-    assert!(parse_error_message(&chain(200, "[@]")).contains("exceeded max depth"));
-    assert!(parse_error_message(&chain(200, "{<<: @}")).contains("exceeded max depth"));
-    assert!(parse_error_message(&chain(40, "[@, @]")).contains("excessive aliasing"));
+    assert!(yaml_parse_error_text(&chain(200, "[@]")).contains("exceeded max depth"));
+    assert!(yaml_parse_error_text(&chain(200, "{<<: @}")).contains("exceeded max depth"));
+    assert!(yaml_parse_error_text(&chain(40, "[@, @]")).contains("excessive aliasing"));
 
     let long = format!("- &a {}\n{}", "x".repeat(100_000), "- *a\n".repeat(1_000));
-    assert!(parse_error_message(&long).contains("excessive aliasing"));
+    assert!(yaml_parse_error_text(&long).contains("excessive aliasing"));
 }
 
 #[test]
-fn large_files_with_many_comments_and_aliases_load() {
+fn large_yaml_files_with_many_comments_and_aliases_load() {
     let comments = "  # - alert: Old\n".repeat(5_000);
     let rules = "  - {expr: up, labels: *l}\n".repeat(25_000);
-    let node = parse(&format!("rules:\n{comments}  - {{labels: &l {{commit: 12e4567, x: .inf}}}}\n{rules}"))
+    let node = parse_yaml_document(&format!("rules:\n{comments}  - {{labels: &l {{commit: 12e4567, x: .inf}}}}\n{rules}"))
         .unwrap();
 
     let Some(Kind::List(items)) = node.get("rules").map(|rules| &rules.kind) else { panic!("{node:?}") };
@@ -144,7 +144,7 @@ fn large_files_with_many_comments_and_aliases_load() {
 }
 
 #[test]
-fn first_document_text_reports_line_of_trailing_content() {
+fn extracting_the_first_yaml_document_reports_the_line_of_trailing_content() {
     for (text, first, next) in [
         ("a: 1\n", "a: 1\n", None),
         ("# x\n%YAML 1.1\n---\na: 1\n---\n", "# x\n%YAML 1.1\n---\na: 1\n", None),
@@ -155,6 +155,6 @@ fn first_document_text_reports_line_of_trailing_content() {
         ("  a: 1\nb: 2\n", "  a: 1\n", Some(2)),
         ("a: 1\n---\n\n@", "a: 1\n", Some(4)),
     ] {
-        assert_eq!(first_document_text(text), (first, next), "{text:?}");
+        assert_eq!(first_yaml_document_text(text), (first, next), "{text:?}");
     }
 }

@@ -20,12 +20,12 @@ use model::time::parse_rfc3339;
 use serde_json::Value;
 
 use super::environment::{EnvLookup, Environment};
-use super::token::remaining_lifetime;
+use super::token::remaining_credential_lifetime;
 use crate::api::{Api, ApiError, json_scalar_to_string};
 use crate::secret::Secret;
 use chain::CredentialChain;
 pub use profiles::parse_ini;
-pub use s3::{S3Service, S3Signer, sha256};
+pub use s3::{S3Service, S3Signer, sha256_digest};
 use settings::Settings;
 
 const LISTED_VARIABLES: [&str; 17] = [
@@ -156,7 +156,7 @@ impl Account {
             };
             let region =
                 region.map_err(|e| ApiError::from_message(format!("could not determine AWS region: {e}")))?;
-            resolve_credentials(
+            resolve_aws_credentials(
                 &CredentialChain { api, settings: &settings, region: &region, fips_sts: None },
                 service,
             )
@@ -184,7 +184,7 @@ impl Sigv4 {
                     "region not configured in sigv4 or in default credentials chain",
                 ));
             }
-            resolve_credentials(
+            resolve_aws_credentials(
                 &CredentialChain { api, settings: &settings, region, fips_sts: self.fips_sts },
                 &self.service,
             )
@@ -194,16 +194,16 @@ impl Sigv4 {
     }
 }
 
-async fn resolve_credentials(
+async fn resolve_aws_credentials(
     chain: &CredentialChain<'_>,
     service: &str,
 ) -> Result<(Credentials, Duration), ApiError> {
-    let keys = chain.resolve_keys().await?;
+    let keys = chain.resolve_aws_access_keys().await?;
     let endpoint = match chain.settings.account.endpoint.trim_end_matches('/') {
         "" => chain.settings.service_endpoint(service, chain.region, None),
         configured if configured.contains("://") => configured.to_owned(),
         configured => format!("https://{configured}"),
     };
-    let lifetime = remaining_lifetime(keys.expiry, chain.api.now_ms())?;
+    let lifetime = remaining_credential_lifetime(keys.expiry, chain.api.now_ms())?;
     Ok((Credentials { region: chain.region.to_owned(), endpoint, keys }, lifetime))
 }

@@ -128,7 +128,7 @@ pub struct Certificate {
 }
 
 impl AzureAd {
-    /// Returns a valid access token, cached in `api`.
+    /// Returns a valid Azure access token. It is cached in `api` and requested only when needed.
     pub async fn access_token(&self, api: &Api) -> Result<Secret, ApiError> {
         let fetch = Box::pin(async {
             match &self.credential {
@@ -142,7 +142,7 @@ impl AzureAd {
                 Credential::ManagedIdentity => {
                     managed::request_managed_identity_token(self, api, &self.client_id).await
                 }
-                Credential::Sdk => self.token_from_default_chain(api).await,
+                Credential::Sdk => self.token_from_default_credential_chain(api).await,
             }
         });
         api.cached_credentials(fetch).await
@@ -225,8 +225,9 @@ impl AzureAd {
         jwt::sign_jwt("PS256", header, &claims, pem)
     }
 
-    /// Requests a token like the SDK's `DefaultAzureCredential`, without the developer tools.
-    async fn token_from_default_chain(&self, api: &Api) -> Result<Token, ApiError> {
+    /// Requests an Azure access token like the Azure SDK's `DefaultAzureCredential`, but without
+    /// trying the logins of developer tools such as the Azure CLI.
+    async fn token_from_default_credential_chain(&self, api: &Api) -> Result<Token, ApiError> {
         let variable = |name: &str| self.environment.get(&format!("AZURE_{name}"));
         let selected = variable("TOKEN_CREDENTIALS");
         let allows = |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);

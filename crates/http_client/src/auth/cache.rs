@@ -31,7 +31,7 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
 static FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Registers the counter of failed requests for credentials.
-pub fn register_metrics(registry: &mut Registry) {
+pub fn register_credential_failure_metric(registry: &mut Registry) {
     let help = "Number of failed attempts to obtain or renew cloud credentials";
     registry.register("isobar_cloud_credentials_failures", help, FAILURES.clone());
 }

@@ -12,7 +12,7 @@ use super::aws::{Credentials, Sigv4};
 use super::azure::AzureAd;
 use super::environment::EnvLookup;
 use super::google::GoogleIam;
-use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, normalize_url_path, signature_headers};
+use super::sigv4::{SECURITY_TOKEN, SigningInput, build_sigv4_canonical_url, normalize_url_path, build_sigv4_signature_headers};
 use crate::api::Api;
 use crate::common::{ConnectionContext, sensitive_header_value};
 use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};
@@ -47,7 +47,7 @@ pub enum Provider {
 impl Provider {
     /// Returns authentication settings that reach token servers through the environment's proxy, as
     /// the SDKs do.
-    pub fn into_auth(self, look_up: EnvLookup<'_>) -> Auth {
+    pub fn into_cloud_auth_with_env_proxy(self, look_up: EnvLookup<'_>) -> Auth {
         let mut http = HttpConfig { proxy: ProxyConfig::from_environment(look_up), ..HttpConfig::default() };
         if let Self::Aws(sigv4) = &self {
             http.tls.ca = sigv4.ca_bundle_path().map(Pem::File);
@@ -105,7 +105,7 @@ impl CloudSession {
 impl Grant<'_> {
     /// Adds the signature or bearer token to a request for `url`, at the time `now` in ms. Returns
     /// the header that holds the secret, so that it can be redacted if a response repeats it.
-    pub(crate) fn authenticate_request(
+    pub(crate) fn add_signature_or_bearer_token(
         &self,
         request: &mut Request<Full<Bytes>>,
         url: &Url,
@@ -114,10 +114,10 @@ impl Grant<'_> {
     ) -> Result<Option<(HeaderName, HeaderValue)>, ClientError> {
         let secret_header = match self {
             Self::Signature { credentials, service } => {
-                let url = canonical_url(url, &normalize_url_path(url.uri().path()))?;
+                let url = build_sigv4_canonical_url(url, &normalize_url_path(url.uri().path()))?;
                 let input =
                     SigningInput { method: request.method(), url: &url, headers: request.headers(), body };
-                let added = signature_headers(&input, credentials, service, now)?;
+                let added = build_sigv4_signature_headers(&input, credentials, service, now)?;
                 request.headers_mut().extend(added);
                 *request.uri_mut() = url.uri();
                 SECURITY_TOKEN

@@ -18,9 +18,9 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Reads the `listed` and `unlisted` environment variables. The `Debug` output names only the
-    /// `listed` ones. Nodes of different versions compare that output, so new variables belong in
-    /// `unlisted`.
+    /// Reads the environment variables named in `listed` and `unlisted`. Only the `listed` ones
+    /// appear in the `Debug` output. Nodes of different versions compare that output, so it must
+    /// not change, and new variables belong in `unlisted`.
     pub(super) fn read(listed: &[&'static str], unlisted: &[&'static str], look_up: EnvLookup<'_>) -> Self {
         let read_variable = |name: &&'static str| {
             let value = look_up(name).filter(|value| !value.is_empty())?;

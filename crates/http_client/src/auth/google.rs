@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::environment::{EnvLookup, Environment, first_non_empty_string, read_credentials_file};
 use super::jwt::{self, JWT_BEARER};
-use super::token::{Token, fetch_token, redact_error, remaining_lifetime, request_oauth_token};
-use crate::api::{Api, ApiError, Request, encode_query};
+use super::token::{Token, fetch_access_token, redact_secrets_in_error, remaining_credential_lifetime, request_oauth_token};
+use crate::api::{Api, ApiError, Request, encode_url_query_string};
 use crate::secret::Secret;
 
 const METADATA: &str = "metadata.google.internal";
@@ -65,7 +65,7 @@ impl GoogleIam {
             Ok((
                 (
                     token,
-                    first_non_empty_string([project, string_field(&file, "/quota_project_id")]).to_owned(),
+                    first_non_empty_string([project, json_string_at_pointer(&file, "/quota_project_id")]).to_owned(),
                 ),
                 lifetime,
             ))
@@ -91,8 +91,8 @@ impl GoogleIam {
         let server = first_non_empty_string([self.environment.get("GCE_METADATA_HOST"), METADATA]);
         let path = "computeMetadata/v1/instance/service-accounts/default/token";
         let request =
-            Request::get(format!("http://{server}/{path}?{}", encode_query([("scopes", self.scope)])));
-        let token = fetch_token(
+            Request::get(format!("http://{server}/{path}?{}", encode_url_query_string([("scopes", self.scope)])));
+        let token = fetch_access_token(
             &api.cloud_metadata_client(METADATA_TIMEOUT),
             request.with_header("metadata-flavor", "Google")?,
             &[],
@@ -103,13 +103,13 @@ impl GoogleIam {
 }
 
 /// Returns the string at the JSON `pointer`, or an empty string if there is none.
-fn string_field<'a>(file: &'a Value, pointer: &str) -> &'a str {
+fn json_string_at_pointer<'a>(file: &'a Value, pointer: &str) -> &'a str {
     file.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 async fn token_from_credentials_file(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
-    let url = string_field(file, "/service_account_impersonation_url");
-    let source = match string_field(file, "/type") {
+    let url = json_string_at_pointer(file, "/service_account_impersonation_url");
+    let source = match json_string_at_pointer(file, "/type") {
         "impersonated_service_account" => &file["source_credentials"],
         "external_account" if !url.is_empty() => file,
         _ => return token_without_impersonation(api, file, scope).await,
@@ -126,17 +126,17 @@ async fn token_from_credentials_file(api: &Api, file: &Value, scope: &str) -> Re
     let request = Request::post(url, "application/json", body.to_string());
     let response =
         api.send_for_json(request.with_header("authorization", &format!("Bearer {}", token.expose()))?).await;
-    let response: Value = response.map_err(|error| redact_error(&error, &[token.expose()]))?;
-    let expiry = parse_rfc3339(string_field(&response, "/expireTime"));
-    match string_field(&response, "/accessToken") {
+    let response: Value = response.map_err(|error| redact_secrets_in_error(&error, &[token.expose()]))?;
+    let expiry = parse_rfc3339(json_string_at_pointer(&response, "/expireTime"));
+    match json_string_at_pointer(&response, "/accessToken") {
         "" => Err(ApiError::from_message("impersonation returned no token")),
-        token => Ok((Secret::new(token), remaining_lifetime(expiry, api.now_ms())?)),
+        token => Ok((Secret::new(token), remaining_credential_lifetime(expiry, api.now_ms())?)),
     }
 }
 
 /// Requests a token for the identity in `file` itself, without impersonation.
 async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
-    let get = |pointer: &str| string_field(file, pointer);
+    let get = |pointer: &str| json_string_at_pointer(file, pointer);
     let client = get("/client_id");
     let secret = get("/client_secret");
     let basic = (!client.is_empty()).then(|| STANDARD.encode(format!("{client}:{secret}")));
@@ -178,21 +178,21 @@ async fn request_service_account_token(
     url: &str,
     scope: &str,
 ) -> Result<Token, ApiError> {
-    let email = string_field(file, "/client_email");
+    let email = json_string_at_pointer(file, "/client_email");
     let now = api.now_ms() / 1000;
     let mut claims =
         json!({ "iss": email, "scope": scope, "iat": now, "exp": now + i64::from(LIFETIME_SECONDS) });
     // Google Cloud universes other than `googleapis.com` have no token endpoint: their services
     // accept the self-signed JWT as the token.
-    let is_self_signed = !["", "googleapis.com"].contains(&string_field(file, "/universe_domain"));
+    let is_self_signed = !["", "googleapis.com"].contains(&json_string_at_pointer(file, "/universe_domain"));
     let (name, value) = if is_self_signed { ("sub", email) } else { ("aud", url) };
     claims[name] = value.into();
 
-    let header = match string_field(file, "/private_key_id") {
+    let header = match json_string_at_pointer(file, "/private_key_id") {
         "" => json!({}),
         id => json!({ "kid": id }),
     };
-    let assertion = jwt::sign_jwt("RS256", header, &claims, string_field(file, "/private_key"));
+    let assertion = jwt::sign_jwt("RS256", header, &claims, json_string_at_pointer(file, "/private_key"));
     let assertion = assertion.map_err(|error| ApiError::from_message(format!("private_key: {error}")))?;
 
     if is_self_signed {
@@ -204,21 +204,21 @@ async fn request_service_account_token(
 /// Reads the token of another identity provider, for workload identity federation.
 async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiError> {
     let content = match (
-        string_field(source, "/file"),
-        string_field(source, "/url"),
-        string_field(source, "/environment_id"),
+        json_string_at_pointer(source, "/file"),
+        json_string_at_pointer(source, "/url"),
+        json_string_at_pointer(source, "/environment_id"),
     ) {
         (file, _, "") if !file.is_empty() => read_credentials_file(Path::new(file)).await?,
         (_, url, "") if !url.is_empty() => {
             let mut request = Request::get(url);
             let mut secrets = Vec::new();
             for (name, value) in source["headers"].as_object().into_iter().flatten() {
-                secrets.push(string_field(value, ""));
-                request = request.with_header(name, string_field(value, ""))?;
+                secrets.push(json_string_at_pointer(value, ""));
+                request = request.with_header(name, json_string_at_pointer(value, ""))?;
             }
             let local = api.cloud_metadata_client(METADATA_TIMEOUT);
             let api = if url.starts_with("https:") { api } else { &local };
-            let page = api.send(request).await.map_err(|error| redact_error(&error, &secrets))?;
+            let page = api.send(request).await.map_err(|error| redact_secrets_in_error(&error, &secrets))?;
             String::from_utf8_lossy(&page.body).into_owned()
         }
         _ => {
@@ -226,10 +226,10 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
         }
     };
 
-    if string_field(source, "/format/type") != "json" {
+    if json_string_at_pointer(source, "/format/type") != "json" {
         return Ok(content.trim().to_owned());
     }
-    let name = string_field(source, "/format/subject_token_field_name");
+    let name = json_string_at_pointer(source, "/format/subject_token_field_name");
     let content: Value = serde_json::from_str(&content).unwrap_or_default();
     let token = content[name].as_str().map(str::to_owned);
     token.ok_or_else(|| ApiError::from_message(format!("the credential_source has no JSON field {name:?}")))

@@ -26,7 +26,7 @@ pub(super) fn sign_jwt(
         other => return Err(format!("unknown signature algorithm {other:?}")),
     };
 
-    let pair = parse_key_pair(pem)?;
+    let pair = parse_rsa_key_pair(pem)?;
     (header["alg"], header["typ"]) = (algorithm.into(), "JWT".into());
     let encoded = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let text = format!("{}.{}", encoded(&header), encoded(claims));
@@ -36,7 +36,7 @@ pub(super) fn sign_jwt(
     Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
 
-fn parse_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
+fn parse_rsa_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
     let key =
         PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "found no unencrypted PEM private key")?;
     let pair = match &key {
@@ -48,7 +48,7 @@ fn parse_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
 
 /// Returns the public part of the first key in `pem`, encoded as in a certificate.
 pub(super) fn public_key_from_pem(pem: &str) -> Result<Vec<u8>, String> {
-    Ok(parse_key_pair(pem)?.public_key().as_ref().to_vec())
+    Ok(parse_rsa_key_pair(pem)?.public_key().as_ref().to_vec())
 }
 
 /// Returns a random UUID, for the claim `jti`.

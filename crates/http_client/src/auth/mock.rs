@@ -1,4 +1,5 @@
-//! A loopback mock of the credentials services of all clouds, and an environment that points every SDK endpoint at it.
+//! A local mock of the credential services of all cloud providers, and environment variables that
+//! point every SDK endpoint at it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -16,13 +17,14 @@ use serde_json::{Value, json};
 use crate::api::Api;
 use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
-use crate::test_server::{RecordedRequest, Server, TestResponse, ok_response, test_connection_context};
+use crate::test_server::{RecordedRequest, Server, TestResponse, http_200_response, test_connection_context};
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| KeyPair::generate(KeySize::Rsa2048).unwrap());
 
 pub(super) struct Mock {
     pub(super) server: Server,
-    /// A clock that starts at the epoch. The mock's credentials expire an hour later.
+    /// A manual clock that starts at the Unix epoch. The credentials that the mock server issues
+    /// expire an hour later.
     pub(super) clock: Arc<ManualClock>,
     directory: tempfile::TempDir,
 }
@@ -37,7 +39,7 @@ impl Mock {
         overrides: impl Fn(&RecordedRequest) -> Option<TestResponse> + Send + Sync + 'static,
     ) -> Self {
         let server = Server::start(move |request| {
-            overrides(request).unwrap_or_else(|| default_credentials_response(request))
+            overrides(request).unwrap_or_else(|| mock_cloud_credentials_response(request))
         })
         .await;
         Self { server, clock: Arc::new(ManualClock::new(0)), directory: tempfile::tempdir().unwrap() }
@@ -76,8 +78,8 @@ impl Mock {
     }
 }
 
-pub(super) fn status_response(code: u16, body: impl Into<String>) -> TestResponse {
-    let mut response = ok_response("text/plain", body.into());
+pub(super) fn http_response_with_status(code: u16, body: impl Into<String>) -> TestResponse {
+    let mut response = http_200_response("text/plain", body.into());
     *response.status_mut() = code.try_into().unwrap();
     response
 }
@@ -95,7 +97,7 @@ pub(super) fn signing_key_id(request: &RecordedRequest) -> &str {
 }
 
 /// Returns the mock's default response. The keys of an assumed role are named `CALLER>ROLE`.
-fn default_credentials_response(request: &RecordedRequest) -> TestResponse {
+fn mock_cloud_credentials_response(request: &RecordedRequest) -> TestResponse {
     const EXPIRY: &str = "1970-01-01T01:00:00Z";
     let keys =
         |id: &str| json!({"AccessKeyId": id, "SecretAccessKey": "s", "Token": "t", "Expiration": EXPIRY});
@@ -118,9 +120,9 @@ fn default_credentials_response(request: &RecordedRequest) -> TestResponse {
         "/impersonate" => json!({"accessToken": "impersonated", "expireTime": EXPIRY}).to_string(),
         "/write" => String::new(),
         path if path.ends_with("/token") => json!({"access_token": path, "expires_in": "3600"}).to_string(),
-        _ => return status_response(404, ""),
+        _ => return http_response_with_status(404, ""),
     };
-    status_response(200, body)
+    http_response_with_status(200, body)
 }
 
 pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {

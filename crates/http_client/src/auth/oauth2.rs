@@ -133,7 +133,7 @@ impl TokenSource {
             .await
         {
             // The token server may expect the client credentials in the form body instead of basic
-            // authentication. That second attempt is the last one.
+            // authentication, so retry once that way.
             Err(TokenError::Rejected(_)) => {
                 self.post_form(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
             }

@@ -22,7 +22,7 @@ const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 /// The parts of an HTTP request that its AWS signature covers.
 pub(crate) struct SigningInput<'a> {
     pub(crate) method: &'a Method,
-    /// The URL in the form that [`canonical_url`] returns.
+    /// The URL in the form that [`build_sigv4_canonical_url`] returns.
     pub(crate) url: &'a Url,
     pub(crate) headers: &'a HeaderMap,
     pub(crate) body: &'a [u8],
@@ -30,7 +30,7 @@ pub(crate) struct SigningInput<'a> {
 
 /// Returns `url` with `path`, in the form that AWS verifies: without a default port, and with a
 /// sorted and uniformly escaped query.
-pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
+pub(crate) fn build_sigv4_canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
     let uri = url.uri();
     let origin = url.origin();
     let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
@@ -59,7 +59,7 @@ pub(super) fn normalize_url_path(path: &str) -> String {
 }
 
 /// Returns the headers that authenticate `request` at `now` (ms since the epoch).
-pub(crate) fn signature_headers(
+pub(crate) fn build_sigv4_signature_headers(
     request: &SigningInput<'_>,
     Credentials { region, keys, .. }: &Credentials,
     service: &str,
@@ -143,15 +143,15 @@ mod tests {
 
     /// Signs a request as the examples in Amazon's documentation do, and returns its
     /// `Authorization` header. Nothing is sent.
-    fn example_authorization(url: &str, service: &str) -> String {
+    fn sign_with_aws_example_credentials(url: &str, service: &str) -> String {
         let keys = Keys::new("AKIDEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "");
         let credentials = Credentials { region: "us-east-1".into(), keys, endpoint: String::new() };
         let url = Url::parse(url).unwrap();
-        let url = canonical_url(&url, &normalize_url_path(url.uri().path())).unwrap();
+        let url = build_sigv4_canonical_url(&url, &normalize_url_path(url.uri().path())).unwrap();
         let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
         let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };
-        let signed = signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
+        let signed = build_sigv4_signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
         assert_eq!(signed["x-amz-date"], "20150830T123600Z");
         signed[AUTHORIZATION].to_str().unwrap().to_owned()
     }
@@ -164,7 +164,7 @@ mod tests {
             "https://iam.amazonaws.com:443//a/./../?Action=ListUsers&Version=2010-05-08",
         ] {
             assert_eq!(
-                example_authorization(url, "iam"),
+                sign_with_aws_example_credentials(url, "iam"),
                 "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
                  SignedHeaders=content-type;host;x-amz-date, \
                  Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
@@ -175,8 +175,8 @@ mod tests {
     /// Compares the signature of a URL with special characters to the one that the AWS SDK for Go
     /// computes.
     #[test]
-    fn paths_and_queries_are_escaped_as_by_the_sdk() {
-        let signed = example_authorization("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
+    fn sigv4_escapes_url_paths_and_queries_like_the_aws_sdk() {
+        let signed = sign_with_aws_example_credentials("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
         assert!(
             signed.ends_with("d361911196b549d1473bab6395dfb9640dd1b20f2f41cd2db33f41c05a14b749"),
             "{signed}"

@@ -14,7 +14,7 @@ use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, spawn_tcp_listener, stalled_response, text_response};
+use crate::test_server::{Server, spawn_tcp_listener, response_whose_body_never_arrives, prometheus_text_format_response};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
 struct HangingServer {
@@ -43,7 +43,7 @@ async fn start_hanging_server() -> HangingServer {
         let mut hangs = hangs.subscribe();
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
-            let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(text_response("ok")) });
+            let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(prometheus_text_format_response("ok")) });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             let mut connection = Box::pin(builder.serve_connection(io, service));
             tokio::select! {
@@ -106,7 +106,7 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
 
 #[tokio::test]
 async fn delivery_succeeds_if_the_response_body_stalls_after_the_status() {
-    let server = Server::start(|_| stalled_response()).await;
+    let server = Server::start(|_| response_whose_body_never_arrives()).await;
     let credentials = Source::Inline(Secret::new("t"));
     let config = http_config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
     let client = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));

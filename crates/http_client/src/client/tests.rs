@@ -12,7 +12,7 @@ use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, gzip_response, redirect_response, spawn_tcp_listener, text_response};
+use crate::test_server::{Server, response_with_gzipped_body, redirect_response, spawn_tcp_listener, prometheus_text_format_response};
 
 fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
@@ -54,7 +54,7 @@ fn inline_secret(text: &str) -> Source {
 
 #[tokio::test]
 async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
-    let server = Server::start(|_| text_response("ok")).await;
+    let server = Server::start(|_| prometheus_text_format_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, " one\n").unwrap();
@@ -89,7 +89,7 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
 
 #[tokio::test]
 async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
-    let other = Server::start(|_| text_response("there")).await;
+    let other = Server::start(|_| prometheus_text_format_response("there")).await;
     let other_url = format!("http://localhost:{}/x", other.address.port());
     let bounce_url = Arc::new(parking_lot::Mutex::new(String::new()));
     let other_location = other_url.clone();
@@ -104,7 +104,7 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
             redirect_response(&if left > 1 { format!("/hop{}", left - 1) } else { "/end".into() })
         }
         "/again" => redirect_response(&bounce_location.lock()),
-        _ => text_response("end"),
+        _ => prometheus_text_format_response("end"),
     })
     .await;
 
@@ -171,7 +171,7 @@ async fn start_tls_server(requires_client_cert: bool) -> Server {
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
     Server::start_with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| {
-        text_response("secure")
+        prometheus_text_format_response("secure")
     })
     .await
 }
@@ -283,7 +283,7 @@ fn proxy_config(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
 
 #[tokio::test]
 async fn proxies_receive_absolute_urls_or_connect_requests() {
-    let proxy = Server::start(|_| text_response("by proxy")).await;
+    let proxy = Server::start(|_| prometheus_text_format_response("by proxy")).await;
     let through = |no_proxy: &str| {
         new_test_http_client(&http_config_with(|c| {
             c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host_and_port()), no_proxy);
@@ -299,7 +299,7 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
     );
     assert_eq!((request.header("host"), request.header("authorization")), ("target.test", "Bearer t"));
 
-    let direct = Server::start(|_| text_response("direct")).await;
+    let direct = Server::start(|_| prometheus_text_format_response("direct")).await;
     assert_eq!(
         fetch_text(&through(""), &direct.url("/")).await.unwrap(),
         "by proxy",
@@ -331,7 +331,7 @@ async fn requests_go_through_https_and_socks_proxies() {
     assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "secure");
     assert_eq!(secure.take_requests()[0].uri, "http://target.test/m");
 
-    let target = Server::start(|_| text_response("by socks")).await;
+    let target = Server::start(|_| prometheus_text_format_response("by socks")).await;
     let to = target.address;
     let socks = spawn_tcp_listener(move |mut stream| async move {
         let mut greeting = [0; 4];
@@ -465,7 +465,7 @@ async fn request_client_sends_bodies_and_returns_any_status() {
         }
         "/found" => redirect_response("/hook"),
         _ => {
-            let mut response = text_response("no such thing");
+            let mut response = prometheus_text_format_response("no such thing");
             *response.status_mut() = StatusCode::NOT_FOUND;
             response
         }
@@ -516,7 +516,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
     let big = vec![b'x'; 900 << 10];
     let server =
         Server::start(
-            move |request| if request.uri == "/z" { gzip_response(&big) } else { text_response(big.clone()) },
+            move |request| if request.uri == "/z" { response_with_gzipped_body(&big) } else { prometheus_text_format_response(big.clone()) },
         )
         .await;
     let client = new_test_http_client(&HttpConfig::default());
@@ -528,7 +528,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
 
 #[tokio::test]
 async fn http_proxy_is_not_used_for_https() {
-    let proxy = Server::start(|_| text_response("by proxy")).await;
+    let proxy = Server::start(|_| prometheus_text_format_response("by proxy")).await;
     let client = new_test_http_client(&http_config_with(|c| {
         c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "")
             .map(|both| ProxyConfig { https: None, ..both });
@@ -554,7 +554,7 @@ fn oauth2_config(url: &str) -> OAuth2 {
 }
 
 fn json_response(status: u16, body: &str) -> crate::test_server::TestResponse {
-    let mut response = crate::test_server::ok_response("application/json", body.to_owned());
+    let mut response = crate::test_server::http_200_response("application/json", body.to_owned());
     *response.status_mut() = StatusCode::from_u16(status).unwrap();
     response
 }
@@ -567,7 +567,7 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
         json_response(200, &format!(r#"{{"access_token":"{name}","token_type":"bearer","expires_in":"60"}}"#))
     })
     .await;
-    let target = Server::start(|_| text_response("ok")).await;
+    let target = Server::start(|_| prometheus_text_format_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     std::fs::write(&file, "s/cret\n").unwrap();
@@ -612,7 +612,7 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
         }
     })
     .await;
-    let target = Server::start(|_| text_response("ok")).await;
+    let target = Server::start(|_| prometheus_text_format_response("ok")).await;
     let client_with = |settings: OAuth2| {
         new_test_http_client(&http_config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))))
     };
@@ -642,7 +642,7 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
 
 #[tokio::test]
 async fn authorization_header_is_dropped_on_redirect_to_another_host() {
-    let other = Server::start_on_other_host(|_| text_response("")).await;
+    let other = Server::start_on_other_host(|_| prometheus_text_format_response("")).await;
     let location = other.url("/");
     let server = Server::start(move |_| redirect_response(&location)).await;
     let request = OutboundRequest {

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_are_limited_per_tenant_and_in_total() {
+    fn held_ha_standby_requests_are_limited_per_tenant_and_in_total() {
         let requests = HeldRequests::default();
         requests.set_max_connections(80);
         let tenants: Vec<_> = (0..8).map(|number| TenantId::new(&format!("t{number}")).unwrap()).collect();

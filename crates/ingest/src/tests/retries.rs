@@ -9,9 +9,9 @@ fn single_shard_fixture() -> Fixture {
 }
 
 /// Injects one fault into the shard of [`single_shard_fixture`].
-fn inject_fault(fixture: &Fixture, fault: Fault) {
+fn inject_shard_write_fault(fixture: &Fixture, fault: Fault) {
     fixture.inject_faults(
-        shard_for_series(&ShardMap::new_with_equal_key_ranges(1), &series_labels("up", "a"), NOW),
+        shard_for_series(&ShardMap::new_with_equal_key_ranges(1), &labels_with_name_and_instance("up", "a"), NOW),
         [fault],
     );
 }
@@ -19,7 +19,7 @@ fn inject_fault(fixture: &Fixture, fault: Fault) {
 #[tokio::test(start_paused = true)]
 async fn write_fenced_by_epoch_change_is_retried() {
     let fixture = single_shard_fixture();
-    inject_fault(&fixture, Fault::Rejects(RejectReason::Fenced));
+    inject_shard_write_fault(&fixture, Fault::Rejects(RejectReason::Fenced));
     let report = fixture.write_batch(batch_of_up_samples(3, NOW)).await.unwrap();
     assert_eq!(
         (report.has_no_rejections(), report.written.samples, fixture.take_received_batches().len()),
@@ -28,9 +28,9 @@ async fn write_fenced_by_epoch_change_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batch_unreadable_by_peer_fails_as_unavailable() {
+async fn write_batch_that_a_peer_cannot_decode_fails_as_unavailable() {
     let fixture = single_shard_fixture();
-    inject_fault(&fixture, Fault::Failed(Failure::invalid("a batch has unknown flags")));
+    inject_shard_write_fault(&fixture, Fault::Failed(Failure::invalid("a batch has unknown flags")));
     assert_eq!(fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err().code, Code::Unavailable);
 }
 
@@ -38,7 +38,7 @@ async fn batch_unreadable_by_peer_fails_as_unavailable() {
 async fn only_backfills_are_retried_without_the_out_of_order_window() {
     for (backfill, exemptions) in [(false, &[false][..]), (true, &[false, true])] {
         let fixture = single_shard_fixture();
-        inject_fault(&fixture, Fault::Rejects(RejectReason::OutOfOrder));
+        inject_shard_write_fault(&fixture, Fault::Rejects(RejectReason::OutOfOrder));
         let report =
             fixture.write_batch(WriteBatch { backfill, ..batch_of_up_samples(1, NOW) }).await.unwrap();
         assert_eq!(report.has_no_rejections(), backfill);
@@ -51,14 +51,14 @@ async fn only_backfills_are_retried_without_the_out_of_order_window() {
 #[tokio::test(start_paused = true)]
 async fn large_batch_is_split_and_stays_in_order_across_a_retry() {
     let fixture = single_shard_fixture();
-    let labels = series_labels("up", "a");
+    let labels = labels_with_name_and_instance("up", "a");
     let count = 2 * MAX_PART_SERIES + 1;
     let mut request = WriteBatch::new(TenantId::anonymous());
     for i in 0..count as i64 {
         request.push(&labels, [Sample { timestamp: NOW + i, value: 1.0 }], []);
     }
 
-    inject_fault(
+    inject_shard_write_fault(
         &fixture,
         Fault::Failed(Failure::unavailable("waiting for a flush", Duration::from_secs(1))),
     );
@@ -73,9 +73,9 @@ async fn large_batch_is_split_and_stays_in_order_across_a_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unavailable_shard_gets_scrape_time_and_metadata_with_a_later_scrape() {
+async fn scrape_timestamp_and_metadata_missed_by_an_unavailable_shard_are_sent_with_a_later_scrape() {
     let fixture = Fixture::new(Limits::default());
-    let labels = series_labels("up", "a");
+    let labels = labels_with_name_and_instance("up", "a");
     let other_shard = shard_for_series(&ShardMap::new_with_equal_key_ranges(4), &labels, NOW) % 4 + 1;
     let scrape = |timestamp: i64| WriteBatch {
         scrape: Some(ScrapeMark { target: 7, timestamp }),

@@ -6,31 +6,32 @@ use model::seam::Shared;
 use super::*;
 
 /// Returns a batch with the series list of a target that exposes the metrics `names`.
-fn batch_with_target_series(host: usize, names: &[&str]) -> WriteBatch {
+fn build_batch_for_scrape_target(host: usize, names: &[&str]) -> WriteBatch {
     let labels: Vec<Labels> =
-        names.iter().map(|name| series_labels(name, &format!("host-{host}:80"))).collect();
+        names.iter().map(|name| labels_with_name_and_instance(name, &format!("host-{host}:80"))).collect();
     build_write_batch(&labels.into_iter().map(|labels| (labels, &[(0, 0.0)][..])).collect::<Vec<_>>())
 }
 
-/// Returns a scrape of `target` with one sample at `timestamp` for each series of the batch `list`.
+/// Returns a scrape of `target` that has the same series as the write batch `list`, each with one
+/// sample at `timestamp`.
 fn build_scrape_batch(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
     let value = |index: usize| Sample { timestamp, value: (index as i64 + timestamp) as f64 };
     let samples = (0..list.series.len()).map(value).collect();
     WriteBatch { samples, scrape: Some(ScrapeMark { target, timestamp }), ..list.clone() }
 }
 
-/// Copies `scrape` without sharing its series list, so that the router cannot reuse a cached
-/// routing plan for it.
-fn copy_with_unshared_series(scrape: &WriteBatch) -> WriteBatch {
+/// Deep-copies the write batch `scrape`. A cached plan for routing series to shards is reused only
+/// for a shared series list, so the copy is routed without one.
+fn deep_copy_scrape_batch(scrape: &WriteBatch) -> WriteBatch {
     let buffer: Shared<u8> = scrape.buffer.to_vec().into();
     let series: Shared<BatchSeries> = scrape.series.to_vec().into();
     WriteBatch { buffer, series, ..scrape.clone() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_scrape_is_routed_without_the_series_cache() {
+async fn repeated_scrape_is_routed_to_shards_without_series_cache_lookups() {
     let fixture = Fixture::new(Limits::default());
-    let list = batch_with_target_series(1, &["a", "b", "c"]);
+    let list = build_batch_for_scrape_target(1, &["a", "b", "c"]);
     for (offset, entries) in [(0, 3), (1, 3), (2, 3)] {
         let report = fixture.write_batch(build_scrape_batch(&list, 7, NOW + offset)).await.unwrap();
         assert_eq!((report.written.samples, fixture.ingest.cache.lock().len()), (3, entries));
@@ -41,7 +42,8 @@ async fn repeated_scrape_is_routed_without_the_series_cache() {
         6
     );
 
-    // With an empty series cache, series refs can only come from the cached routing plan.
+    // Empty the series cache, so that the next scrape can get its series refs only from the routing
+    // plan cached for its target.
     fixture.take_received_batches();
     *fixture.ingest.cache.lock() = Cache::new(0);
     fixture.write_batch(build_scrape_batch(&list, 7, NOW + 3)).await.unwrap();
@@ -60,7 +62,7 @@ proptest! {
         runtime.block_on(async {
             let names: [&[&str]; 3] = [&["a", "b", "c"], &["a", "c"], &[]];
             let lists: Vec<Vec<WriteBatch>> =
-                (0..2).map(|host| names.iter().map(|names| batch_with_target_series(host, names)).collect()).collect();
+                (0..2).map(|host| names.iter().map(|names| build_batch_for_scrape_target(host, names)).collect()).collect();
             let fixtures = [Fixture::new(Limits::default()), Fixture::new(Limits::default())];
 
             for (offset, (host, names, event)) in (0..).zip(steps) {
@@ -70,16 +72,17 @@ proptest! {
                             fixture.shards.shards.lock().entry(ShardId(shard)).or_default().restart_leader();
                         }
                         shard @ 5..=8 => fixture.inject_faults(shard - 4, [Fault::UnknownRefs]),
-                        9 => *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2),
+                        9 => *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2),
                         _ => {}
                     }
                 }
 
-                // `names` is in 0..4, so the first of the three series lists is chosen most often.
+                // `names` is in 0..4 and is taken modulo 3, so the first of the three series lists
+                // is chosen most often.
                 let series = &lists[host][names % 3];
                 let scrape = build_scrape_batch(series, host as u64, NOW + offset);
                 let mut results = Vec::new();
-                for (fixture, batch) in fixtures.iter().zip([scrape.clone(), copy_with_unshared_series(&scrape)]) {
+                for (fixture, batch) in fixtures.iter().zip([scrape.clone(), deep_copy_scrape_batch(&scrape)]) {
                     let outcome = fixture.write_batch(batch).await;
                     let written = outcome.map(|report| (report.written, report.rejected)).map_err(|e| e.code);
                     let marks: Vec<_> = fixture.take_received_batches().into_iter().map(|w| (w.0, w.1 + w.2, w.3, w.4)).collect();

@@ -15,7 +15,7 @@ fn scale_by_power_of_two(fraction: f64, exponent: i64) -> f64 {
 
 /// Returns the upper bound of the positive bucket `index` of an exponential schema,
 /// `2^(index · 2^-schema)`. The bound of the last finite bucket is the largest finite float.
-pub fn exponential_bound(index: impl Into<i64>, schema: i8) -> f64 {
+pub fn exponential_bucket_upper_bound(index: impl Into<i64>, schema: i8) -> f64 {
     let index = index.into();
     if schema < 0 {
         let exponent = index << (-i32::from(schema)).min(10);
@@ -108,7 +108,7 @@ mod tests {
             (-1074, 0, 5e-324),
             (-1080, 0, 0.0),
         ] {
-            assert_eq!(exponential_bound(index, schema), bound, "bucket {index} of schema {schema}");
+            assert_eq!(exponential_bucket_upper_bound(index, schema), bound, "bucket {index} of schema {schema}");
         }
     }
 
@@ -116,13 +116,13 @@ mod tests {
     fn bucket_bounds_ascend_and_approximate_the_exact_powers_of_two() {
         for schema in 0..=8 {
             for index in 0i32..1 << schema {
-                let bound = exponential_bound(index, schema);
+                let bound = exponential_bucket_upper_bound(index, schema);
                 let power = f64::exp2(f64::from(index) / f64::from(1 << schema));
                 assert!(
                     (bound / power - 1.0).abs() <= 4.0 * f64::EPSILON,
                     "bucket {index} of schema {schema}"
                 );
-                assert!(bound < exponential_bound(index + 1, schema));
+                assert!(bound < exponential_bucket_upper_bound(index + 1, schema));
             }
         }
     }

@@ -19,12 +19,12 @@ const CAPACITY: usize = 64;
 /// The cached expressions by pattern, newest first.
 static RECENT: Mutex<VecDeque<(Box<str>, Regex)>> = Mutex::new(VecDeque::new());
 
-pub(super) fn get(pattern: &str) -> Option<Regex> {
+pub(super) fn get_cached_regex(pattern: &str) -> Option<Regex> {
     let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     recent.iter().find(|(cached, _)| **cached == *pattern).map(|(_, regex)| regex.clone())
 }
 
-pub(super) fn insert(pattern: &str, regex: &Regex) {
+pub(super) fn insert_regex_into_cache(pattern: &str, regex: &Regex) {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     recent.truncate(CAPACITY - 1);
     recent.push_front((pattern.into(), regex.clone()));

@@ -1,6 +1,7 @@
-//! Case-insensitive character classes. As in Go, each item is extended with its case-folded
-//! equivalents before it is negated. Only the few thousand characters that have another case are
-//! examined, so a class of all characters costs no more than a small one.
+//! Case-insensitive character classes of regular expressions. As in Go, a negated item is first
+//! extended with the other cases of its characters and then negated. Only the few thousand
+//! characters that have another case are examined, so a class of all characters costs no more than
+//! a small one.
 
 use std::sync::LazyLock;
 

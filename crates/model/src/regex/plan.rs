@@ -45,17 +45,17 @@ enum Part {
 
 /// Chooses the matching strategy for the tree of an anchored expression.
 pub(super) fn choose_regex_matching_strategy(node: &Node) -> Plan {
-    if let Some(mut texts) = enumerate_matching_strings(node, true) {
+    if let Some(mut texts) = enumerate_strings_matching_regex(node, true) {
         texts.sort_unstable();
         texts.dedup();
         let prefix = common_prefix(&texts);
         return Plan::Set { texts, prefix };
     }
-    if let Some(gaps) = split_at_wildcards(node) {
+    if let Some(gaps) = split_regex_at_wildcards(node) {
         return Plan::Gaps(gaps);
     }
     let mut prefix = String::new();
-    push_literal_prefix(node, &mut prefix);
+    append_regex_literal_prefix(node, &mut prefix);
     Plan::Engine { prefix }
 }
 
@@ -181,7 +181,7 @@ fn common_prefix(texts: &[String]) -> String {
 
 /// Returns all strings that `node` matches, if they can be listed. `is_root` means that `node` is
 /// the whole expression.
-fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>> {
+fn enumerate_strings_matching_regex(node: &Node, is_root: bool) -> Option<Vec<String>> {
     match node {
         Node::Empty => Some(vec![String::new()]),
         Node::Literal { c, fold: false } => Some(vec![c.to_string()]),
@@ -196,12 +196,12 @@ fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>>
             }
             Some(texts)
         }
-        Node::Capture { inner, .. } => enumerate_matching_strings(inner, is_root),
+        Node::Capture { inner, .. } => enumerate_strings_matching_regex(inner, is_root),
         Node::Concat(nodes) => {
-            let nodes = if is_root { strip_anchors(nodes) } else { nodes };
+            let nodes = if is_root { strip_regex_anchors(nodes) } else { nodes };
             let mut texts = vec![String::new()];
             for node in nodes {
-                let parts = enumerate_matching_strings(node, false)?;
+                let parts = enumerate_strings_matching_regex(node, false)?;
                 let count = texts.len().checked_mul(parts.len())?;
                 let bytes: usize = texts.iter().map(String::len).sum::<usize>() * parts.len();
                 if count > MAX_PRODUCT.max(texts.len()) && (texts.len() > 1 || parts.len() > MAX_ALTERNATIVES)
@@ -223,7 +223,7 @@ fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>>
         Node::Alternate(nodes) => {
             let mut texts = Vec::new();
             for node in nodes {
-                texts.extend(enumerate_matching_strings(node, is_root)?);
+                texts.extend(enumerate_strings_matching_regex(node, is_root)?);
                 if texts.len() > MAX_ALTERNATIVES {
                     return None;
                 }
@@ -231,7 +231,7 @@ fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>>
             Some(texts)
         }
         Node::Repeat { inner, min: 0, max: Some(1), .. } => {
-            let mut texts = enumerate_matching_strings(inner, false)?;
+            let mut texts = enumerate_strings_matching_regex(inner, false)?;
             texts.push(String::new());
             Some(texts)
         }
@@ -244,7 +244,7 @@ fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>>
 }
 
 /// Removes leading `^` and trailing `$`, which add nothing to an anchored expression.
-fn strip_anchors(mut nodes: &[Node]) -> &[Node] {
+fn strip_regex_anchors(mut nodes: &[Node]) -> &[Node] {
     while let [Node::Assertion(Assertion::BeginText), rest @ ..] = nodes {
         nodes = rest;
     }
@@ -254,16 +254,17 @@ fn strip_anchors(mut nodes: &[Node]) -> &[Node] {
     nodes
 }
 
-fn split_at_wildcards(node: &Node) -> Option<Gaps> {
-    // The pattern parts found so far; the last one is still being extended.
+fn split_regex_at_wildcards(node: &Node) -> Option<Gaps> {
+    // The fixed-length parts of the regex between its `.*` wildcards that were found so far; the
+    // last one is still being extended.
     let mut parts = vec![Vec::new()];
     match node {
         Node::Concat(nodes) => {
-            for node in strip_anchors(nodes) {
-                collect_text_between_wildcards(node, &mut parts)?;
+            for node in strip_regex_anchors(nodes) {
+                collect_regex_parts_between_wildcards(node, &mut parts)?;
             }
         }
-        _ => collect_text_between_wildcards(node, &mut parts)?,
+        _ => collect_regex_parts_between_wildcards(node, &mut parts)?,
     }
 
     let mut parts = parts.into_iter().map(Part::new);
@@ -275,16 +276,16 @@ fn split_at_wildcards(node: &Node) -> Option<Gaps> {
     Some(Gaps { first, middle, last })
 }
 
-fn collect_text_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
+fn collect_regex_parts_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
     let current = parts.last_mut()?;
     match node {
         Node::Empty => {}
         Node::Literal { c, fold: false } => current.push(Some(*c)),
         Node::Any { newline: true } => current.push(None),
-        Node::Capture { inner, .. } => collect_text_between_wildcards(inner, parts)?,
+        Node::Capture { inner, .. } => collect_regex_parts_between_wildcards(inner, parts)?,
         Node::Concat(nodes) => {
             for node in nodes {
-                collect_text_between_wildcards(node, parts)?;
+                collect_regex_parts_between_wildcards(node, parts)?;
             }
         }
         Node::Repeat { inner, min, max: None, .. } if matches!(**inner, Node::Any { newline: true }) => {
@@ -298,24 +299,24 @@ fn collect_text_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option<char>>
 
 /// Appends the literal prefix of every match of `node`. Returns `false` if a match may continue
 /// after that prefix.
-fn push_literal_prefix(node: &Node, prefix: &mut String) -> bool {
+fn append_regex_literal_prefix(node: &Node, prefix: &mut String) -> bool {
     match node {
         Node::Empty | Node::Assertion(Assertion::BeginText) => true,
         Node::Literal { c, fold: false } => {
             prefix.push(*c);
             true
         }
-        Node::Capture { inner, .. } => push_literal_prefix(inner, prefix),
-        Node::Concat(nodes) => nodes.iter().all(|node| push_literal_prefix(node, prefix)),
+        Node::Capture { inner, .. } => append_regex_literal_prefix(inner, prefix),
+        Node::Concat(nodes) => nodes.iter().all(|node| append_regex_literal_prefix(node, prefix)),
         Node::Repeat { inner, min, .. } if *min > 0 => {
-            push_literal_prefix(inner, prefix);
+            append_regex_literal_prefix(inner, prefix);
             false
         }
         Node::Alternate(nodes) => {
             let mut common: Option<String> = None;
             for node in nodes {
                 let mut branch_prefix = String::new();
-                push_literal_prefix(node, &mut branch_prefix);
+                append_regex_literal_prefix(node, &mut branch_prefix);
                 common = Some(match common {
                     None => branch_prefix,
                     Some(common) => common_prefix(&[common, branch_prefix]),

@@ -92,10 +92,10 @@ impl OpenGroup {
 
     fn end_alternation_branch(&mut self) {
         let branch = std::mem::take(&mut self.branch);
-        self.branches.push(concat_nodes(branch));
+        self.branches.push(concatenate_regex_nodes(branch));
     }
 
-    fn into_node_and_repeat_product(mut self) -> (Node, u32) {
+    fn into_regex_node_and_nested_repeat_count(mut self) -> (Node, u32) {
         self.end_alternation_branch();
         let inner = match self.branches.len() {
             1 => self.branches.pop().unwrap_or(Node::Empty),
@@ -109,7 +109,7 @@ impl OpenGroup {
     }
 }
 
-fn concat_nodes(mut nodes: Vec<Node>) -> Node {
+fn concatenate_regex_nodes(mut nodes: Vec<Node>) -> Node {
     match nodes.len() {
         0 => Node::Empty,
         1 => nodes.pop().unwrap_or(Node::Empty),
@@ -127,7 +127,7 @@ struct Parser<'a> {
 }
 
 /// Parses `pattern` into a syntax tree.
-pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
+pub(super) fn parse_go_regex(pattern: &str) -> Result<Node, RegexError> {
     let flags = Flags { fold: false, multi_line: false, dot_newline: true, ungreedy: false };
     let mut parser = Parser {
         pattern,
@@ -217,7 +217,7 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
     if !parser.outer_groups.is_empty() {
         return Err(RegexError::new("missing closing )", pattern));
     }
-    Ok(parser.current.into_node_and_repeat_product().0)
+    Ok(parser.current.into_regex_node_and_nested_repeat_count().0)
 }
 
 impl<'a> Parser<'a> {
@@ -281,7 +281,7 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         let group = std::mem::replace(&mut self.current, outer);
         self.flags = group.flags;
-        let (node, weight) = group.into_node_and_repeat_product();
+        let (node, weight) = group.into_regex_node_and_nested_repeat_count();
         self.current.push(node, weight);
         Ok(())
     }

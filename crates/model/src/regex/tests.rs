@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::{Regex, is_letter, is_printable};
 
 /// Asserts that `pattern` matches all of `matching` and none of `others`, with both constructors.
-fn assert_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
+fn assert_regex_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
     let fast = Regex::compile_without_captures(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
     let full = Regex::compile_anchored(pattern).unwrap();
     for (texts, expected) in [(matching, true), (others, false)] {
@@ -20,41 +20,41 @@ fn assert_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
 
 #[test]
 fn patterns_are_anchored_and_dots_match_newlines() {
-    assert_matches_only("a.c", &["abc", "a\nc", "aéc"], &["xabc", "abcx", "ac"]);
-    assert_matches_only("a|bc", &["a", "bc"], &["ac", "abc", ""]);
-    assert_matches_only("", &[""], &["a"]);
-    assert_matches_only("(?-s:a.c)", &["abc"], &["a\nc"]);
-    assert_matches_only("^a$|\\Ab\\z", &["a", "b"], &["ab"]);
-    assert_matches_only("a$b|x", &["x"], &["ab", "a"]);
-    assert_matches_only("(?m:a$\n^b)", &["a\nb"], &["ab"]);
+    assert_regex_matches_only("a.c", &["abc", "a\nc", "aéc"], &["xabc", "abcx", "ac"]);
+    assert_regex_matches_only("a|bc", &["a", "bc"], &["ac", "abc", ""]);
+    assert_regex_matches_only("", &[""], &["a"]);
+    assert_regex_matches_only("(?-s:a.c)", &["abc"], &["a\nc"]);
+    assert_regex_matches_only("^a$|\\Ab\\z", &["a", "b"], &["ab"]);
+    assert_regex_matches_only("a$b|x", &["x"], &["ab", "a"]);
+    assert_regex_matches_only("(?m:a$\n^b)", &["a\nb"], &["ab"]);
 }
 
 #[test]
-fn patterns_are_interpreted_as_in_go() {
-    assert_matches_only(r"\Qa.b\E+", &["a.b", "a.bbb"], &["axb", "a.ba.b"]);
-    assert_matches_only("{", &["{"], &[""]);
-    assert_matches_only("a{2", &["a{2"], &["aa"]);
-    assert_matches_only("a{,5}", &["a{,5}"], &["a"]);
-    assert_matches_only("[[]a[^]b]]", &["[ac]"], &["[a]]"]);
-    assert_matches_only(r"\07\101\x{e9}\x41", &["\u{7}AéA"], &[]);
-    assert_matches_only(r"\p{^L}\pN\P{Greek}", &["1²a"], &["a1a", "11Ω"]);
-    assert_matches_only(r"\d\w\s", &["1a "], &["١a ", "1é ", "1a\u{a0}", "1a\u{b}"]);
-    assert_matches_only(r"é\b", &[], &["é"]);
-    assert_matches_only(r"a\b-\Bb?", &["a-"], &["a-b"]);
-    assert_matches_only("[a&&b]+", &["a&b"], &["c"]);
-    assert_matches_only("[~~]", &["~"], &[]);
-    assert_matches_only("[[:alpha:][:^ascii:]_]+", &["aé_"], &["1"]);
-    assert_matches_only("(?i)k[k]", &["kK", "\u{212a}K", "K\u{212a}"], &["k"]);
-    assert_matches_only(r"(?i)\W", &["é"], &["k", "\u{212a}", "ſ"]);
-    assert_matches_only("(?i)ǅ[^ǆ]", &["ǄA"], &["ǆǄ"]);
-    assert_matches_only("(?U)(a+)(a*)", &["aa"], &[""]);
-    assert_matches_only(r"\x{d800}|a", &["a"], &["\u{fffd}"]);
-    assert_matches_only("(?P<1x>a)(?<y>b)(?P<y>c)", &["abc"], &[]);
-    assert_matches_only("(?:a|b(?i)c)C", &["aC", "bcC", "bCC"], &["ac"]);
+fn regex_syntax_is_interpreted_as_in_go() {
+    assert_regex_matches_only(r"\Qa.b\E+", &["a.b", "a.bbb"], &["axb", "a.ba.b"]);
+    assert_regex_matches_only("{", &["{"], &[""]);
+    assert_regex_matches_only("a{2", &["a{2"], &["aa"]);
+    assert_regex_matches_only("a{,5}", &["a{,5}"], &["a"]);
+    assert_regex_matches_only("[[]a[^]b]]", &["[ac]"], &["[a]]"]);
+    assert_regex_matches_only(r"\07\101\x{e9}\x41", &["\u{7}AéA"], &[]);
+    assert_regex_matches_only(r"\p{^L}\pN\P{Greek}", &["1²a"], &["a1a", "11Ω"]);
+    assert_regex_matches_only(r"\d\w\s", &["1a "], &["١a ", "1é ", "1a\u{a0}", "1a\u{b}"]);
+    assert_regex_matches_only(r"é\b", &[], &["é"]);
+    assert_regex_matches_only(r"a\b-\Bb?", &["a-"], &["a-b"]);
+    assert_regex_matches_only("[a&&b]+", &["a&b"], &["c"]);
+    assert_regex_matches_only("[~~]", &["~"], &[]);
+    assert_regex_matches_only("[[:alpha:][:^ascii:]_]+", &["aé_"], &["1"]);
+    assert_regex_matches_only("(?i)k[k]", &["kK", "\u{212a}K", "K\u{212a}"], &["k"]);
+    assert_regex_matches_only(r"(?i)\W", &["é"], &["k", "\u{212a}", "ſ"]);
+    assert_regex_matches_only("(?i)ǅ[^ǆ]", &["ǄA"], &["ǆǄ"]);
+    assert_regex_matches_only("(?U)(a+)(a*)", &["aa"], &[""]);
+    assert_regex_matches_only(r"\x{d800}|a", &["a"], &["\u{fffd}"]);
+    assert_regex_matches_only("(?P<1x>a)(?<y>b)(?P<y>c)", &["abc"], &[]);
+    assert_regex_matches_only("(?:a|b(?i)c)C", &["aC", "bcC", "bCC"], &["ac"]);
 }
 
 #[test]
-fn error_messages_match_go() {
+fn regex_error_messages_match_go() {
     for (pattern, message) in [
         ("[a-z", "missing closing ]: `[a-z`"),
         ("(a", "missing closing ): `(a`"),
@@ -85,7 +85,7 @@ fn error_messages_match_go() {
 }
 
 #[test]
-fn pattern_size_and_nesting_depth_are_limited() {
+fn regex_size_and_nesting_depth_are_limited() {
     for pattern in [
         "(".repeat(100_000),
         r"(?i)\pL".repeat(1000),
@@ -96,7 +96,7 @@ fn pattern_size_and_nesting_depth_are_limited() {
     }
 
     let nested = format!("{}a{}", "(".repeat(250), ")".repeat(250));
-    assert_matches_only(&nested, &["a"], &["b"]);
+    assert_regex_matches_only(&nested, &["a"], &["b"]);
     assert!(
         Regex::compile_without_captures(&format!("({nested})"))
             .unwrap_err()
@@ -109,7 +109,7 @@ fn pattern_size_and_nesting_depth_are_limited() {
 }
 
 #[test]
-fn literal_sets_are_detected() {
+fn regex_matching_a_finite_set_of_literals_is_detected() {
     let set = |pattern: &str| {
         Regex::compile_without_captures(pattern).unwrap().matching_literal_set().map(|s| s.join(" "))
     };
@@ -138,20 +138,20 @@ fn literal_sets_are_detected() {
 }
 
 #[test]
-fn prefix_suffix_and_substring_patterns_match_correctly() {
-    assert_matches_only("foo.*", &["foo", "foobar", "foo\n"], &["fo", "xfoo"]);
-    assert_matches_only(".*foo", &["foo", "xfoo"], &["foox"]);
-    assert_matches_only(".+foo.+", &["xfoox", "éfooé"], &["foo", "xfoo", "foox"]);
-    assert_matches_only("a.*b.*c", &["abc", "a-b-b-c"], &["acb", "ab", "bc"]);
-    assert_matches_only("aa.*aa", &["aaaa"], &["aaa", "aa"]);
-    assert_matches_only(".*", &["", "a", "\n"], &[]);
-    assert_matches_only(".+", &["a", "\n"], &[""]);
-    assert_matches_only(".*..*", &["é"], &[""]);
-    assert_matches_only("a.+.+b", &["aéxb"], &["axb"]);
-    assert_matches_only("5..", &["500", "5éé"], &["50", "5000", "400"]);
-    assert_matches_only("a.c.*e.g.*.i", &["abcdefg-i", "abcefgefghi"], &["abcdefi", "abcefg", "acefghi"]);
-    assert_matches_only(".*a.c.*", &["xxabcx", "aéc"], &["ac", "abd"]);
-    assert_matches_only("[^/]+/.*x[^é]*", &["é/x", "a/éx1"], &["/x", "a/xé"]);
+fn prefix_suffix_and_substring_regexes_match_correctly() {
+    assert_regex_matches_only("foo.*", &["foo", "foobar", "foo\n"], &["fo", "xfoo"]);
+    assert_regex_matches_only(".*foo", &["foo", "xfoo"], &["foox"]);
+    assert_regex_matches_only(".+foo.+", &["xfoox", "éfooé"], &["foo", "xfoo", "foox"]);
+    assert_regex_matches_only("a.*b.*c", &["abc", "a-b-b-c"], &["acb", "ab", "bc"]);
+    assert_regex_matches_only("aa.*aa", &["aaaa"], &["aaa", "aa"]);
+    assert_regex_matches_only(".*", &["", "a", "\n"], &[]);
+    assert_regex_matches_only(".+", &["a", "\n"], &[""]);
+    assert_regex_matches_only(".*..*", &["é"], &[""]);
+    assert_regex_matches_only("a.+.+b", &["aéxb"], &["axb"]);
+    assert_regex_matches_only("5..", &["500", "5éé"], &["50", "5000", "400"]);
+    assert_regex_matches_only("a.c.*e.g.*.i", &["abcdefg-i", "abcefgefghi"], &["abcdefi", "abcefg", "acefghi"]);
+    assert_regex_matches_only(".*a.c.*", &["xxabcx", "aéc"], &["ac", "abd"]);
+    assert_regex_matches_only("[^/]+/.*x[^é]*", &["é/x", "a/éx1"], &["/x", "a/xé"]);
 
     for (pattern, prefix) in [
         ("foo.*", "foo"),
@@ -180,14 +180,14 @@ fn capture_groups_are_returned_by_name_and_number() {
 }
 
 #[test]
-fn characters_are_classified_as_in_go() {
+fn printable_characters_and_letters_are_classified_as_in_go() {
     assert!(is_printable('é') && is_printable('\u{308}') && is_printable('\u{fffd}'));
     assert!(!is_printable('\u{a0}') && !is_printable('\u{200b}') && !is_printable('\n'));
     assert!(is_letter('温') && is_letter('ß') && !is_letter('\u{308}') && !is_letter('1'));
 }
 
 #[test]
-fn unanchored_search_behaves_as_in_go() {
+fn unanchored_regex_search_behaves_as_in_go() {
     let find = |pattern: &str, text: &str| {
         let regex = Regex::compile_unanchored(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
         regex.find(text).map(|found| found.as_str().to_owned())
@@ -221,7 +221,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn fast_paths_agree_with_the_regex_crate(pattern in arbitrary_regex_pattern(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
+    fn optimized_regex_matching_agrees_with_the_regex_crate(pattern in arbitrary_regex_pattern(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
         let Ok(fast) = Regex::compile_without_captures(&pattern) else { return Ok(()) };
         // The generated patterns mean the same to the regex crate, except for word boundaries.
         let equivalent = pattern.replace("\\b", "(?-u:\\b)");
@@ -239,7 +239,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_patterns_match_consistently_without_panicking(pattern in "[a-c.*+?|()\\[\\]{}^$\\\\dwspL0-2,:<>Pims=é-]{0,16}", text in ".{0,8}") {
+    fn arbitrary_regexes_match_the_same_with_and_without_captures(pattern in "[a-c.*+?|()\\[\\]{}^$\\\\dwspL0-2,:<>Pims=é-]{0,16}", text in ".{0,8}") {
         if let Ok(regex) = Regex::compile_anchored(&pattern) {
             prop_assert_eq!(regex.captures(&text).is_some(), regex.is_match(&text));
         }

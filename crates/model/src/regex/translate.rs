@@ -9,7 +9,7 @@ use super::syntax::{Assertion, ClassItem, Node};
 /// Translates `node`, anchored at both ends. With `for_bytes`, the output is for the byte engine,
 /// whose input must still be UTF-8: `.*` then repeats any byte, which matches the same texts and
 /// compiles to much less.
-pub(super) fn to_anchored_pattern(node: &Node, for_bytes: bool) -> String {
+pub(super) fn to_anchored_regex_pattern(node: &Node, for_bytes: bool) -> String {
     let mut writer = Writer { out: String::from("\\A(?:"), names: Vec::new(), for_bytes };
     writer.write_regex_node(node);
     writer.out.push_str(")\\z");
@@ -17,7 +17,7 @@ pub(super) fn to_anchored_pattern(node: &Node, for_bytes: bool) -> String {
 }
 
 /// Translates `node` without anchors, for searching within a text.
-pub(super) fn to_unanchored_pattern(node: &Node) -> String {
+pub(super) fn to_unanchored_regex_pattern(node: &Node) -> String {
     let mut writer = Writer { out: String::new(), names: Vec::new(), for_bytes: false };
     writer.write_regex_node(node);
     writer.out
@@ -80,8 +80,9 @@ impl Writer {
             {
                 self.out.push('*');
                 if *min == 1 {
-                    // The one mandatory repetition of `+` must match a whole character; otherwise
-                    // adjacent items could share the bytes of one character.
+                    // Write `x+` as a byte-wise `x*` followed by one `x` that matches a whole
+                    // character. Otherwise two adjacent regex items could each match part of one
+                    // multi-byte character.
                     self.write_regex_node(inner);
                 }
             }
@@ -104,14 +105,14 @@ impl Writer {
         }
     }
 
-    /// If `node` matches every non-ASCII character, writes it as a byte class and returns true.
-    /// Repeating that class is safe: the neighbouring items start and end at character boundaries,
-    /// so the repetition does too.
+    /// If the regex `node` matches every non-ASCII character, writes it as a class of bytes instead
+    /// of characters and returns true. Repeating that class cannot split a character, because the
+    /// neighbouring regex items start and end at character boundaries.
     fn try_write_byte_class(&mut self, node: &Node) -> bool {
         match node {
             Node::Any { newline: true } => self.out.push_str("(?s-u:.)"),
             Node::Any { newline: false } => self.out.push_str("(?-u:[^\\n])"),
-            Node::Class { items, negated: true, fold: false } if items.iter().all(is_ascii) => {
+            Node::Class { items, negated: true, fold: false } if items.iter().all(is_regex_class_item_ascii_only) => {
                 self.out.push_str("(?-u:");
                 self.write_character_class(items, true, false);
                 self.out.push(')');
@@ -195,7 +196,7 @@ impl Writer {
 }
 
 /// Whether all characters of `item` are ASCII.
-fn is_ascii(item: &ClassItem) -> bool {
+fn is_regex_class_item_ascii_only(item: &ClassItem) -> bool {
     match item {
         ClassItem::Range(_, high) => *high < 0x80,
         ClassItem::Ascii { negated, .. } => !negated,

@@ -36,7 +36,7 @@ impl Template {
                 rest = after;
                 continue;
             }
-            let Some((name, after)) = parse_variable(rest) else {
+            let Some((name, after)) = parse_replacement_variable_name(rest) else {
                 literal.push('$');
                 continue;
             };
@@ -80,7 +80,7 @@ impl Template {
 
 /// Parses the variable name at the start of `text`, which follows a `$`. Returns the name and the
 /// remaining text.
-fn parse_variable(text: &str) -> Option<(&str, &str)> {
+fn parse_replacement_variable_name(text: &str) -> Option<(&str, &str)> {
     let (inner, braced) = match text.strip_prefix('{') {
         Some(inner) => (inner, true),
         None => (text, false),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_expand_as_in_go() {
+    fn regex_replacement_variables_expand_as_in_go() {
         assert_template_expands_to("(.*)-(.*)", "a-b", "$2/$1", "b/a");
         assert_template_expands_to("(.*)-(.*)", "a-b", "${1}x", "ax");
         assert_template_expands_to("(.*)-(.*)", "a-b", "$1x", "");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn literal_templates_are_detected() {
+    fn replacement_templates_without_variables_are_detected_as_literals() {
         assert_eq!(Template::parse("plain").as_literal(), Some("plain"));
         assert_eq!(Template::parse("").as_literal(), Some(""));
         assert_eq!(Template::parse("a$$b").as_literal(), Some("a$b"));

@@ -23,11 +23,12 @@ pub trait PieceStream: Send {
 /// on a retry.
 pub trait BackupSource: Send + Sync {
     /// Returns the cluster's identity and Raft groups.
-    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>>;
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>>;
 
-    /// Streams the state of a Raft group, including everything acknowledged before the call.
-    /// Objects listed in `known` are only referenced, not transferred.
-    fn export_group(
+    /// Streams a snapshot of a Raft group, including every write acknowledged before the call.
+    /// Pieces whose hashes are in `known` are already in the backup, and are only referenced, not
+    /// transferred.
+    fn export_raft_group_snapshot(
         &self,
         group: u64,
         known: Vec<u128>,

@@ -37,7 +37,7 @@ pub struct CardinalityReport {
     pub labels: BTreeMap<String, (u64, u64)>,
     /// The estimated size on disk of one replica of each metric.
     pub bytes_by_metric: BTreeMap<String, u64>,
-    /// Details about the label in [`CardinalityRequest::focus`].
+    /// The detailed cardinality analysis of the label that [`CardinalityRequest::focus`] names.
     pub focus: LabelFocus,
 }
 

@@ -6,18 +6,19 @@
 //! older nodes see a very early start.
 
 /// Start timestamps up to this value (about 7000 BC) are not times. They encode what is needed to
-/// recognise a retried OTLP delta sample: the identity that it is sent with, or the receipt that
-/// the shard's leader stores.
+/// recognise a retried OTLP sample with delta temporality: the sample's identity while it is sent,
+/// or the receipt for it that the shard's leader stores.
 pub const DELTA_RECEIPTS: i64 = -(1 << 48);
-/// The start timestamp with which a shard's leader marks the first sample of a series that a limit had rejected.
+/// The sentinel start timestamp with which a shard's leader marks the first sample that it accepts
+/// for a series that a series limit had rejected before.
 pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 /// Start timestamps up to this value are not times, but encode a [`DeltaOrigin`], which identifies
 /// an OTLP delta sample.
 const MAX_PACKED_ORIGIN: i64 = -(1 << 60);
 
 const AGE_BITS: u32 = 20;
-/// The bit offset of the data point's hash in an encoded [`DeltaOrigin`]. The bits between the hash
-/// and `age_ms` are unused.
+/// The bit offset of the OTLP data point's hash in an encoded [`DeltaOrigin`]. The bits between the
+/// hash and `age_ms` are unused.
 const POINT_SHIFT: u32 = 36;
 
 /// Returns the start timestamp of a stored sample as users see it; 0 = unknown.
@@ -42,7 +43,7 @@ impl DeltaOrigin {
     /// Creates the origin of a delta from `start` to `timestamp` whose data point has the hash
     /// `point`.
     pub fn new(start: i64, timestamp: i64, point: u64) -> Self {
-        Self { age_ms: delta_interval_ms(start, timestamp), point: low_bits(point, Self::POINT_BITS).max(1) }
+        Self { age_ms: delta_interval_ms(start, timestamp), point: extract_low_bits(point, Self::POINT_BITS).max(1) }
     }
 
     /// Encodes the delta sample's identity as the value that replaces its start timestamp.
@@ -50,14 +51,15 @@ impl DeltaOrigin {
         MAX_PACKED_ORIGIN - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
     }
 
-    /// Decodes the identity that [`Self::to_start_timestamp`] encoded. Older nodes send the real
-    /// start timestamp instead, which yields only the interval.
+    /// Decodes the identity of an OTLP delta sample that [`Self::to_start_timestamp`] encoded.
+    /// Nodes of older versions send the real start timestamp instead, which yields only the length
+    /// of the sample's interval.
     pub fn from_start_timestamp(start: i64, timestamp: i64) -> Self {
         if start > MAX_PACKED_ORIGIN {
             return Self { age_ms: delta_interval_ms(start, timestamp), ..Self::default() };
         }
         let bits = MAX_PACKED_ORIGIN.abs_diff(start);
-        Self { age_ms: low_bits(bits, AGE_BITS), point: low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
+        Self { age_ms: extract_low_bits(bits, AGE_BITS), point: extract_low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
     }
 }
 
@@ -66,7 +68,7 @@ fn delta_interval_ms(start: i64, timestamp: i64) -> u32 {
     if start != 0 && (0..1 << AGE_BITS).contains(&age) { age as u32 } else { 0 }
 }
 
-fn low_bits(value: u64, count: u32) -> u32 {
+fn extract_low_bits(value: u64, count: u32) -> u32 {
     (value & ((1 << count) - 1)) as u32
 }
 

@@ -6,15 +6,16 @@
 pub struct FencingToken {
     /// The bucket (the group of scrape targets that one node owns) that the target is in.
     pub bucket: u16,
-    /// The ownership epoch of the bucket, which is greater for each later owner.
+    /// The ownership epoch of the target's bucket (group of scrape targets). It increases whenever
+    /// the bucket gets a new owner.
     pub epoch: u64,
     /// The scheduled time of the scrape in ms. It follows from the target's offset within its
     /// interval, so it is the same on every node.
     pub due: i64,
 }
 
-/// A change of the owner of target buckets. Scrapes due at `from` or later are accepted only under
-/// `epoch` or a newer one.
+/// Records that some buckets (groups of scrape targets) have a new owner. Storage accepts their
+/// scrapes due at `from` or later only under `epoch` or a newer one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     /// The buckets of scrape targets whose owner changes, in ascending order.

@@ -1,4 +1,5 @@
-//! Reading series: used by `engine` and `query`, implemented by `storage`, `replication` and `rpc`.
+//! The traits for reading series: used by the crates `engine` and `query`, and implemented by
+//! `storage`, `replication` and `rpc`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub struct SelectRequest {
     pub tenant: TenantId,
     /// The label matchers, all of which must match. Never empty.
     pub matchers: Vec<Matcher>,
-    /// The time range of the samples.
+    /// The time range of the samples to select.
     pub range: TimeRange,
     /// The limits and the cancellation state of the requesting query.
     pub budget: Arc<QueryBudget>,
@@ -47,8 +48,8 @@ pub enum Terms<'n> {
 
 impl Terms<'_> {
     /// Returns the first `limit` (0 = all) label names or values of `source`, sorted; see
-    /// [`SeriesSource::add_label_names_or_values`].
-    pub fn collect_sorted_names_or_values(
+    /// [`SeriesSource::collect_label_names_or_values_into`].
+    pub fn collect_sorted_label_names_or_values(
         self,
         source: &dyn SeriesSource,
         request: &SelectRequest,
@@ -58,13 +59,14 @@ impl Terms<'_> {
             source.charge_label_lookup_to_budget(request, self)?;
         }
         let mut terms = StringSet::default();
-        source.add_label_names_or_values(request, self, limit, &mut terms)?;
+        source.collect_label_names_or_values_into(request, self, limit, &mut terms)?;
         Ok(terms.into_sorted(limit))
     }
 }
 
-/// A task to run on one shard of a [`SeriesSource`]. It receives the shard and a callback to invoke
-/// once the work proves worth more threads. It returns whether to continue with other shards.
+/// A closure that processes the series of one shard of a [`SeriesSource`]. Its arguments are the
+/// shard and a function that it calls once it finds enough work to justify more threads. It returns
+/// whether to continue with other shards.
 pub type ShardWork<'w> = dyn Fn(&dyn SeriesSource, &dyn Fn()) -> bool + Sync + 'w;
 
 /// The samples of one series in ascending time order, without duplicate timestamps. Each timestamp
@@ -81,10 +83,10 @@ pub struct SeriesData {
     pub histograms: Vec<(u32, Arc<Histogram>)>,
     /// The start (created) timestamps, one per timestamp, 0 = unknown; empty if none is known.
     pub starts: Vec<i64>,
-    /// The runs of float samples that the [`SeriesSource`] left out, as ascending (timestamp of the
-    /// preceding sample, number omitted) pairs. Up to the next returned sample, the values do not
-    /// decrease and no evaluation window begins or ends. Set only for [`Windows::is_increase`], and
-    /// never together with histograms.
+    /// The runs of float samples that the [`SeriesSource`] left out because they cannot affect the
+    /// increase of a counter, as ascending (timestamp of the preceding sample, number omitted)
+    /// pairs. Up to the next returned sample, the values do not decrease and no evaluation window
+    /// begins or ends. Set only for [`Windows::is_increase`], and never together with histograms.
     pub omitted: Vec<(i64, usize)>,
 }
 
@@ -174,9 +176,9 @@ pub trait SeriesSource: Send + Sync {
         self.select(request)
     }
 
-    /// Whether these series may be read [inline](QueryBudget::try_inline), on a shared async
-    /// runtime thread. That requires declaring all work and blocking waits to the request's budget
-    /// in advance.
+    /// Whether a query may read these series directly on an async runtime thread
+    /// ([inline](QueryBudget::try_inline)) rather than on a blocking thread. That requires
+    /// declaring all work and blocking waits to the query's budget in advance.
     fn supports_inline_reads(&self) -> bool {
         false
     }
@@ -202,9 +204,9 @@ pub trait SeriesSource: Send + Sync {
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
 
-    /// [Charges](QueryBudget::charge_inline_work) the work of
-    /// [`SeriesSource::add_label_names_or_values`] in advance to the budget of a query that runs on
-    /// an async runtime thread. All shards do so before any of them starts.
+    /// [Charges](QueryBudget::charge_inline_work) the work of a label name or value lookup
+    /// ([`SeriesSource::collect_label_names_or_values_into`]) to the budget of a query that runs on
+    /// an async runtime thread. All shards are charged before any of them starts its lookup.
     fn charge_label_lookup_to_budget(
         &self,
         request: &SelectRequest,
@@ -217,7 +219,7 @@ pub trait SeriesSource: Send + Sync {
     /// Adds the result of [`SeriesSource::label_names`] or [`SeriesSource::label_values`] to
     /// `found`, in any order and possibly exceeding `limit`. Names or values that are already in
     /// `found` may be skipped.
-    fn add_label_names_or_values(
+    fn collect_label_names_or_values_into(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -247,7 +249,7 @@ pub trait SeriesSource: Send + Sync {
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure>;
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read: linearizable, or with bounded staleness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadLevel {
     /// The read sees every write that was acknowledged before it began.
@@ -342,8 +344,9 @@ pub trait ShardReader: Send + Sync {
 
 /// Runs query fragments for other nodes over the shards of this node.
 pub trait FragmentRunner: Send + Sync {
-    /// Runs the encoded `fragment` and returns its partial result, or the result of a label lookup.
-    /// Dropping the future stops the work at its next check.
+    /// Evaluates an encoded query `fragment` (subexpressions pushed down to this node) and returns
+    /// its partial result, or the result of a label lookup. Dropping the future stops the work at
+    /// its next cancellation check.
     ///
     /// Fails with [`Code::WrongOwner`] if the requester's shard map has a different epoch than this
     /// node's, and with [`Code::Unavailable`] if a shard cannot be read here; in both cases, retry

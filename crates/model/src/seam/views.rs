@@ -119,7 +119,8 @@ pub struct StorageStatus {
 pub struct OrderWarning {
     /// The tenant of the samples.
     pub tenant: TenantId,
-    /// The kind of anomaly: `interleaved` or `late_staleness_marker`.
+    /// The kind of out-of-order anomaly: `interleaved` (samples between stored ones) or
+    /// `late_staleness_marker`.
     pub reason: &'static str,
     /// The number of out-of-order samples.
     pub samples: u64,

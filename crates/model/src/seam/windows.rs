@@ -30,7 +30,7 @@ impl Windows {
         self.count > 1 && self.first.until.abs_diff(self.first.after) < self.step
     }
 
-    /// Returns the first window that ends at `time` or later.
+    /// Returns the first evaluation window that ends at `time` or later.
     pub fn first_window_ending_at_or_after(&self, time: i64) -> Option<TimeRange> {
         let shift = self.offset_to_next_window_boundary(self.first.until, time)?;
         Some(TimeRange { after: self.first.after + shift, until: self.first.until + shift })
@@ -41,7 +41,7 @@ impl Windows {
         self.first_window_ending_at_or_after(first).is_some_and(|window| window.after < last)
     }
 
-    /// Whether a window begins or ends between `first` and `last`.
+    /// Whether any evaluation window begins or ends between the timestamps `first` and `last`.
     pub fn has_window_boundary_between(&self, first: i64, last: i64) -> bool {
         let has_edge = |edge: i64| {
             self.offset_to_next_window_boundary(edge, first).is_some_and(|shift| edge + shift < last)
@@ -49,8 +49,9 @@ impl Windows {
         has_edge(self.first.after) || has_edge(self.first.until)
     }
 
-    /// Returns the distance from `edge`, the start or end of the first window, to the same edge of
-    /// the earliest window in which that edge is at `time` or later.
+    /// Returns how far the timestamp `edge`, the start or end of the first evaluation window, must
+    /// be shifted in whole steps to reach `time` or later. Returns `None` if that goes past the
+    /// last window.
     fn offset_to_next_window_boundary(&self, edge: i64, time: i64) -> Option<i64> {
         let steps = if time <= edge { 0 } else { time.abs_diff(edge).div_ceil(self.step) };
         (steps < self.count).then(|| (steps * self.step).cast_signed())

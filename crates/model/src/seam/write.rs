@@ -149,7 +149,8 @@ impl WriteBatch {
         self.buffer.get(series.labels.start as usize..series.labels.end as usize).unwrap_or_default()
     }
 
-    /// Returns the labels of `series` in the form that `decode_labels` takes.
+    /// Returns the encoded labels of `series`, ready to be decoded by the batch's `decode_labels`
+    /// function.
     pub fn label_bytes(&self, series: &BatchSeries) -> Cow<'_, [u8]> {
         match &self.label_resolver {
             Some(resolver) => Cow::Owned(resolver.resolve_labels(&series.labels)),
@@ -474,7 +475,7 @@ pub enum ShardWriteError {
     /// The router's shard map is older or newer than the shard's. Refresh the map and route the
     /// batch again.
     WrongOwner {
-        /// The shard's current epoch.
+        /// The epoch (revision number) of the shard map that the shard currently uses.
         epoch: Epoch,
     },
     /// The contacted replica is not the leader. Nothing was proposed; retry on the leader.

@@ -40,7 +40,7 @@ impl fmt::Display for ObjectRef {
 pub(super) type Rejections = BTreeMap<ObjectRef, String>;
 
 /// Maintains a Kubernetes event for each rejected object. Never returns.
-pub(super) async fn publish_rejected_object_events(
+pub(super) async fn publish_kubernetes_events_for_rejected_objects(
     rejected: &watch::Sender<Rejections>,
     config: &watch::Sender<Option<OperatorConfig>>,
 ) -> Infallible {

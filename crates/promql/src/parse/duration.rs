@@ -31,7 +31,7 @@ impl Parser<'_> {
                 let inner = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
                 let start = inner.span.start;
-                Ok(self.apply_unary_sign_to_duration(minus, sign.span, wrap_in_parens(inner, start)))
+                Ok(self.apply_unary_sign_to_duration(minus, sign.span, wrap_duration_expr_in_parens(inner, start)))
             }
             Kind::Operator(BinaryOp::Add | BinaryOp::Sub) => {
                 self.count_operator_against_limit(sign.span)?;
@@ -55,8 +55,9 @@ impl Parser<'_> {
         }
     }
 
-    /// Returns `duration`, unless the next token is a lexical error. Where an operator could have
-    /// followed, that error takes priority over errors about the offset.
+    /// Returns `duration`, unless the next token is a lexer error. Where the duration of an
+    /// `offset` could have continued with an operator, that error takes priority over errors about
+    /// the offset.
     fn fail_on_lex_error(&mut self, duration: DurationExpr) -> ParseResult<DurationExpr> {
         if self.token.kind == Kind::Error { self.unexpected_token(None) } else { Ok(duration) }
     }
@@ -156,7 +157,7 @@ impl Parser<'_> {
                 self.consume_token()?;
                 let inner = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
-                Ok(wrap_in_parens(inner, first.span.start))
+                Ok(wrap_duration_expr_in_parens(inner, first.span.start))
             }
             Kind::Word(word @ (Word::Step | Word::Range)) => {
                 self.consume_token()?;
@@ -227,7 +228,7 @@ impl Parser<'_> {
 
 /// Wraps the duration expression `inner` in parentheses that begin at `start`, unless it is already
 /// parenthesised. The resulting span is the one that Prometheus reports.
-fn wrap_in_parens(inner: DurationExpr, start: u32) -> DurationExpr {
+fn wrap_duration_expr_in_parens(inner: DurationExpr, start: u32) -> DurationExpr {
     let span = match inner.kind {
         DurationKind::Paren(_) => return inner,
         DurationKind::Number(..) => Span { start, end: inner.span.end },

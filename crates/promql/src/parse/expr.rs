@@ -5,7 +5,7 @@ use crate::ast::{
     Aggregate, AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Span, VectorMatching,
 };
 use crate::functions;
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 use crate::token::{Keyword, Kind, Token, Word};
 
 /// The precedence of `^`, which binds tighter than the unary operators.
@@ -180,7 +180,7 @@ impl Parser<'_> {
                 Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
             }
             Kind::String => {
-                let kind = match String::from_utf8(crate::quote::unquote(self.span_text(first.span))) {
+                let kind = match String::from_utf8(crate::quote::unquote_promql_string_literal(self.span_text(first.span))) {
                     Ok(text) => ExprKind::String(text),
                     Err(error) => ExprKind::Bytes(error.into_bytes()),
                 };
@@ -217,13 +217,13 @@ impl Parser<'_> {
         let span = Span { start: name.span.start, end: self.last_end };
         let text = self.span_text(name.span);
         let Some(function) = functions::lookup_function(text) else {
-            self.diagnostics.push(name.span, format!("unknown function with name {}", quote(text)));
+            self.diagnostics.push(name.span, format!("unknown function with name {}", quote_go_string(text)));
             // The recorded error makes the parser discard the tree, so any well-formed placeholder
             // will do.
             return Ok(Expr { kind: ExprKind::Number { value: 0.0, is_duration: false }, span });
         };
         if function.experimental && !self.options.experimental_functions {
-            self.diagnostics.push(name.span, format!("function {} is not enabled", quote(text)));
+            self.diagnostics.push(name.span, format!("function {} is not enabled", quote_go_string(text)));
         }
         Ok(Expr { kind: ExprKind::Call(Box::new(Call { function, args })), span })
     }

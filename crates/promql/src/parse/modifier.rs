@@ -131,7 +131,7 @@ impl Parser<'_> {
             _ => {
                 let seconds = self.parse_signed_number(Some(AT))?;
                 if !(i64::MIN as f64..i64::MAX as f64).contains(&seconds) || seconds == i64::MIN as f64 {
-                    let formatted = model::number::format_fixed(seconds, 6);
+                    let formatted = model::number::format_float_with_fixed_decimals(seconds, 6);
                     self.diagnostics
                         .push(expr.span, format!("timestamp out of bounds for @ modifier: {formatted}"));
                 }

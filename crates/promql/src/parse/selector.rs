@@ -4,7 +4,7 @@ use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 
 use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{BinaryOp, Expr, ExprKind, Extended, Modifiers, Selector, Span};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 use crate::token::{Kind, Token};
 
 const GROUPING: &str = "grouping opts";
@@ -133,7 +133,7 @@ impl Parser<'_> {
         };
 
         if !valid {
-            self.diagnostics.push(token.span, format!("invalid label name for grouping: {}", quote(&label)));
+            self.diagnostics.push(token.span, format!("invalid label name for grouping: {}", quote_go_string(&label)));
         }
         self.consume_token()?;
         Ok(label)
@@ -182,7 +182,7 @@ impl Parser<'_> {
                 }
                 if builder.get(&label).is_some() {
                     return self
-                        .abort_with_error(name.span, format!("label name {} appears twice", quote(&label)));
+                        .abort_with_error(name.span, format!("label name {} appears twice", quote_go_string(&label)));
                 }
                 builder.set(&label, &text);
                 self.consume_token()?;

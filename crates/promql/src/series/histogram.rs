@@ -6,7 +6,7 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
 use super::values::{ValueError, ValueParser};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 const ERROR_CONTEXT: &str = "histogram description";
 const EXPECTED_KEY: &str = "histogram description key, e.g. buckets:[5 10 7]";
@@ -45,7 +45,7 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
             return Err(values.unexpected_char_error(ERROR_CONTEXT, Some(EXPECTED_KEY)));
         }
         if seen.iter().any(|k| k.eq_ignore_ascii_case(key)) {
-            return Err((start, format!("duplicate key {} in histogram", quote(key))));
+            return Err((start, format!("duplicate key {} in histogram", quote_go_string(key))));
         }
         seen.push(key);
         if !values.consume_byte_if(b':') {
@@ -65,7 +65,7 @@ impl LiteralFields {
         let h = &mut self.histogram;
         match key.to_ascii_lowercase().as_str() {
             "schema" => {
-                let schema = parse_integer(values)?;
+                let schema = parse_histogram_literal_integer(values)?;
                 h.schema = i8::try_from(schema)
                     .map_err(|_| (start, format!("error parsing schema number: {schema} is out of range")))?;
             }
@@ -76,8 +76,8 @@ impl LiteralFields {
             "custom_values" => h.custom_values = Some(Arc::from(parse_number_list(values)?)),
             "buckets" => h.positive_buckets = parse_number_list(values)?,
             "n_buckets" => h.negative_buckets = parse_number_list(values)?,
-            "offset" => self.offset = parse_integer(values)?,
-            "n_offset" => self.negative_offset = parse_integer(values)?,
+            "offset" => self.offset = parse_histogram_literal_integer(values)?,
+            "n_offset" => self.negative_offset = parse_histogram_literal_integer(values)?,
             "counter_reset_hint" => {
                 let word_start = values.position;
                 let word = values.read_identifier();
@@ -88,11 +88,11 @@ impl LiteralFields {
                     "not_reset" => ResetHint::NotReset,
                     "gauge" => ResetHint::Gauge,
                     _ => {
-                        return Err((word_start, format!("bad histogram descriptor found: {}", quote(word))));
+                        return Err((word_start, format!("bad histogram descriptor found: {}", quote_go_string(word))));
                     }
                 };
             }
-            _ => return Err((start, format!("bad histogram descriptor found: {}", quote(key)))),
+            _ => return Err((start, format!("bad histogram descriptor found: {}", quote_go_string(key)))),
         }
         Ok(())
     }
@@ -109,12 +109,12 @@ impl LiteralFields {
     }
 }
 
-fn parse_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
+fn parse_histogram_literal_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
     let start = values.position;
     values.consume_byte_if(b'-');
     values.position += values.text[values.position..].bytes().take_while(u8::is_ascii_digit).count();
     let text = &values.text[start..values.position];
-    text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote(text))))
+    text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote_go_string(text))))
 }
 
 /// Parses a list of numbers such as `[1 2 3]`.

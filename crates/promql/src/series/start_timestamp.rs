@@ -5,7 +5,7 @@ use model::{Labels, time};
 
 use super::{MAX_VALUES, leading_metric_length};
 use crate::parse::{ParseOptions, parse_metric};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 /// The metric of a start-timestamp line, and an offset in ms (or none) for each value of the line after it.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,10 +30,10 @@ pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Resu
     if !values.starts_with([' ', '\t']) {
         return None;
     }
-    Some(parse_metric_and_offsets(metric, values, options))
+    Some(parse_metric_and_start_timestamp_offsets(metric, values, options))
 }
 
-fn parse_metric_and_offsets(
+fn parse_metric_and_start_timestamp_offsets(
     metric: &str,
     values: &str,
     options: &ParseOptions,
@@ -41,13 +41,13 @@ fn parse_metric_and_offsets(
     let labels = parse_metric(metric, options).map_err(|e| format!("invalid @st line metric: {e}"))?;
     let mut offsets = Vec::new();
     for item in values.split_ascii_whitespace() {
-        parse_offset_item(item, &mut offsets)
-            .map_err(|reason| format!("invalid ST item {}: {reason}", quote(item)))?;
+        parse_start_timestamp_offset_token(item, &mut offsets)
+            .map_err(|reason| format!("invalid ST item {}: {reason}", quote_go_string(item)))?;
     }
     Ok(StartTimestamps { labels, offsets })
 }
 
-fn parse_offset_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
+fn parse_start_timestamp_offset_token(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
     let parse_count = |text: &str| {
         text.parse::<u64>().ok().filter(|n| *n < MAX_VALUES).ok_or_else(|| "invalid repeat count".to_owned())
     };

@@ -3,8 +3,8 @@
 use model::number;
 
 use super::{SeriesChange, SeriesItem, SeriesValue, histogram};
-use crate::parse::parse_number;
-use crate::quote::quote;
+use crate::parse::parse_promql_number;
+use crate::quote::quote_go_string;
 
 /// The byte offset and message of a parse error.
 pub(super) type ValueError = (usize, String);
@@ -93,7 +93,7 @@ impl<'a> ValueParser<'a> {
             _ if word.eq_ignore_ascii_case("inf") => Ok(f64::INFINITY),
             _ if word.eq_ignore_ascii_case("nan") => Ok(f64::NAN),
             _ => {
-                let found = quote(word);
+                let found = quote_go_string(word);
                 Err((
                     start,
                     format!("unexpected identifier {found} in series values, expected number or \"stale\""),
@@ -139,10 +139,10 @@ impl<'a> ValueParser<'a> {
         if text.is_empty() {
             return Err(self.unexpected_char_error("series values", None));
         }
-        parse_number(text).map_err(|error| match error {
-            number::NumberError::Syntax => (start, format!("bad number syntax: {}", quote(text))),
+        parse_promql_number(text).map_err(|error| match error {
+            number::NumberError::Syntax => (start, format!("bad number syntax: {}", quote_go_string(text))),
             number::NumberError::Range(_) => {
-                (start, format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote(text)))
+                (start, format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote_go_string(text)))
             }
         })
     }
@@ -153,7 +153,7 @@ impl<'a> ValueParser<'a> {
         self.position += digits;
         let text = &self.text[start..self.position];
         text.parse().map_err(|_| {
-            let found = quote(text);
+            let found = quote_go_string(text);
             (
                 start,
                 format!(
@@ -198,7 +198,7 @@ impl<'a> ValueParser<'a> {
 
     pub(super) fn unexpected_char_error(&self, context: &str, expected: Option<&str>) -> ValueError {
         let found = match self.text[self.position..].chars().next() {
-            Some(c) => quote(c.encode_utf8(&mut [0; 4])),
+            Some(c) => quote_go_string(c.encode_utf8(&mut [0; 4])),
             None => "end of input".to_owned(),
         };
         let expected = expected.map(|e| format!(", expected {e}")).unwrap_or_default();

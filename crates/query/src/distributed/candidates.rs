@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_cover_all_samples_that_an_evaluation_reads() {
+    fn selector_time_ranges_cover_all_samples_that_a_query_reads() {
         assert_selector_ranges("up", &[(700_000, 2_000_000)]);
         assert_selector_ranges("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
         assert_selector_ranges("x @ 500", &[(200_000, 500_000)]);

@@ -2,17 +2,17 @@
 //! the nodes that would evaluate them.
 
 use engine::EvalContext;
-use engine::distribute::{PartKind, Plan, plan_query};
+use engine::distribute::{PartKind, Plan, plan_distributed_query};
 use model::seam::ShardReader;
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 use serde_json::{Value, json};
 
-use super::fan_out::{NodeShards, are_all_shards_local, choose_initial_query_pushdown, region_name};
+use super::fan_out::{NodeShards, are_all_shards_local, choose_initial_query_pushdown, region_name_of_shards};
 use crate::error::QueryError;
 
 /// Returns, as JSON, the plan of a query over the nodes and shards in `groups`.
-pub(crate) fn explain_plan(
+pub(crate) fn explain_query_plan_as_json(
     reader: &dyn ShardReader,
     expr: &Expr,
     grid: StepGrid,
@@ -21,10 +21,10 @@ pub(crate) fn explain_plan(
     overlapping: bool,
 ) -> Result<Value, QueryError> {
     let pushdown = choose_initial_query_pushdown(reader, groups, overlapping);
-    let plan = plan_query(expr, grid, context, pushdown).map_err(Failure::from)?;
+    let plan = plan_distributed_query(expr, grid, context, pushdown).map_err(Failure::from)?;
 
     let describe_group = |(node, shards): &NodeShards| {
-        if let Some(region) = region_name(reader, shards) {
+        if let Some(region) = region_name_of_shards(reader, shards) {
             return json!({"region": region, "sendsSeries": shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard))});
         }
         json!({

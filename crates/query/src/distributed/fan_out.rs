@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-pub(crate) use self::regions::reads_from_regions;
+pub(crate) use self::regions::is_cross_region_reader;
 use self::rounds::Rounds;
 use super::lookup::{Lookup, LookupRequest, LookupResponse};
 use super::snapshot;
@@ -65,7 +65,8 @@ pub(crate) struct FanOut<'f> {
     pub(crate) warnings: Option<&'f Warnings>,
     /// The remote metrics store that `reader` queries, if it reads from another server.
     pub(crate) store: Option<&'f Arc<Store>>,
-    /// The remaining timeout of each region that has responded.
+    /// The query time that is left for each region that has responded: its timeout minus the
+    /// duration of its requests so far.
     pub(crate) time_left: Mutex<BTreeMap<String, Duration>>,
 }
 
@@ -85,13 +86,13 @@ pub(crate) fn failed_due_to_shard_move<T>(
         && !are_all_shards_local(&reader.group_shards_by_node(shards))
 }
 
-fn is_replicated_region(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
+fn region_may_duplicate_other_regions_series(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
     shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard))
 }
 
 /// Returns the name of the region that `shards` stand for in a query across regions, or `None` for
 /// ordinary shards.
-pub(crate) fn region_name(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
+pub(crate) fn region_name_of_shards(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
     reader.region_of_shard(*shards.first()?)
 }
 
@@ -102,10 +103,10 @@ pub(crate) fn choose_initial_query_pushdown(
     groups: &[NodeShards],
     overlapping: bool,
 ) -> Pushdown {
-    // Joins are pushed down only to regions: traffic between regions is expensive enough to justify
-    // the extra round trip.
+    // Evaluating joins remotely needs an extra round trip, so do it only in queries across regions,
+    // where the traffic that it saves is expensive.
     let is_region =
-        |group: &NodeShards| region_name(reader, &group.1).is_some() && !is_replicated_region(reader, group);
+        |group: &NodeShards| region_name_of_shards(reader, &group.1).is_some() && !region_may_duplicate_other_regions_series(reader, group);
     match (overlapping, groups.iter().all(is_region)) {
         (true, _) => Pushdown::Nothing,
         (false, true) => Pushdown::Joins,
@@ -122,8 +123,8 @@ pub(crate) enum FanOutRequest {
 
 /// The response of one node or region.
 pub(crate) enum FanOutResponse {
-    /// The encoded response of a remote node or region, and the first of its shards, which
-    /// identifies the sender.
+    /// The encoded response of a remote node or region, and the ID of the first shard that it
+    /// covers, which identifies the sender.
     Encoded(Vec<u8>, ShardId),
     /// The partial result that the local node computed.
     Partial(Partial),
@@ -164,10 +165,10 @@ impl FanOut<'_> {
     ) -> Result<Option<FanOutResult>, QueryError> {
         let mut pushdown = choose_initial_query_pushdown(self.reader, &groups, overlapping);
         let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
-        let groups = if overlapping { split_by_shard(&groups) } else { groups };
+        let groups = if overlapping { split_into_one_request_per_shard(&groups) } else { groups };
         let regions = region_join::RegionMerger::new(self, &groups, expr, grid);
         let (replicated, groups) =
-            groups.into_iter().partition(|group| is_replicated_region(self.reader, group));
+            groups.into_iter().partition(|group| region_may_duplicate_other_regions_series(self.reader, group));
 
         let mut rounds = Rounds {
             fan_out: self,
@@ -179,7 +180,7 @@ impl FanOut<'_> {
             regions,
             // A query across regions releases its concurrency permit, so that waiting for a region
             // does not keep other queries from running.
-            permit: Some(permit).filter(|_| !reads_from_regions(self.reader)),
+            permit: Some(permit).filter(|_| !is_cross_region_reader(self.reader)),
             network,
             global_metrics: Default::default(),
         };
@@ -191,8 +192,9 @@ impl FanOut<'_> {
                 (Some(Err(error)), _) if rounds.global_metrics.add_metric_names_from_region_error(&error) => {
                 }
                 (Some(Err(_)), Pushdown::Joins) => pushdown = Pushdown::Everything,
-                // Retry without pushdown, so that the reported error is the one that a single
-                // evaluation over all series would give.
+                // The distributed evaluation failed. Fetch the raw series and evaluate them
+                // locally, so that the reported error is the one that a single evaluation over all
+                // series would give.
                 (Some(Err(_)), Pushdown::Everything) => pushdown = Pushdown::Nothing,
                 (Some(Err(error)), Pushdown::Nothing) => return Err(QueryError::Execution(error)),
             }
@@ -246,7 +248,7 @@ impl FanOut<'_> {
         let omitted_regions =
             self.missing_regions.map(MissingRegions::missing_region_names).unwrap_or_default();
         let is_included = |group: &NodeShards| {
-            region_name(self.reader, &group.1).is_none_or(|name| !omitted_regions.contains(&name))
+            region_name_of_shards(self.reader, &group.1).is_none_or(|name| !omitted_regions.contains(&name))
         };
         let mut pending: FuturesUnordered<_> = groups
             .into_iter()
@@ -279,12 +281,12 @@ impl FanOut<'_> {
                     return Ok(None);
                 }
                 RequestOutcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
-                    let missing = snapshot::unavailable_error(self.reader, &shards, &reason);
+                    let missing = snapshot::shards_unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
                         self.reader.may_omit_shards(&shards, missing_regions.is_partial_response_requested())
                     }) {
                         Some(missing_regions) => missing_regions.record_missing_region(
-                            region_name(self.reader, &shards).unwrap_or_default(),
+                            region_name_of_shards(self.reader, &shards).unwrap_or_default(),
                             missing.to_string(),
                         ),
                         None => return Err(missing),
@@ -293,9 +295,9 @@ impl FanOut<'_> {
                 RequestOutcome::Retry { shards, .. } => {
                     self.metrics.snapshot_retries.inc();
                     network.retries += 1;
-                    // Only the shards of the failed request are grouped by node again. Shards that
-                    // are queried one by one, because the query spans several shard map versions,
-                    // thus keep their separate requests.
+                    // Look up the nodes again only for the shards of the failed request. Regrouping
+                    // all shards could merge requests that must stay separate: a query that spans
+                    // several shard map versions sends one request per shard.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
                         groups.into_iter().map(|group| self.send_request_to_node(request, group, backoff)),
@@ -336,12 +338,12 @@ impl FanOut<'_> {
             .await
         {
             Ok(Ok(mut bytes)) => {
-                let store_bytes = self.consume_response_trailer(&shards, &mut bytes, started.elapsed());
+                let store_bytes = self.extract_region_timeout_and_warnings(&shards, &mut bytes, started.elapsed());
                 let response = FanOutResponse::Encoded(bytes, shards.first().copied().unwrap_or(ShardId(0)));
                 Ok(RequestOutcome::Responded { response, store_bytes })
             }
-            Ok(Err(failure)) if snapshot::is_retryable(&failure) => {
-                let reason = match region_name(self.reader, &shards) {
+            Ok(Err(failure)) if snapshot::is_shard_read_failure_retryable(&failure) => {
+                let reason = match region_name_of_shards(self.reader, &shards) {
                     Some(_) => failure.message,
                     None => format!("node {node}: {}", failure.message),
                 };
@@ -400,7 +402,7 @@ impl FanOut<'_> {
         shards: &[ShardId],
     ) -> Result<RequestOutcome, QueryError> {
         let permit = self.leaf_pool.acquire_permit(self.tenant, self.deadline).await?;
-        let snapshots = match snapshot::take_shard_snapshots_without_retry(
+        let snapshots = match snapshot::take_shard_read_snapshots_without_retry(
             self.reader,
             shards,
             self.level,
@@ -409,7 +411,7 @@ impl FanOut<'_> {
         .await
         {
             Ok(snapshots) => snapshots,
-            Err(failure) if snapshot::is_retryable(&failure) => {
+            Err(failure) if snapshot::is_shard_read_failure_retryable(&failure) => {
                 return Ok(RequestOutcome::Retry { shards: shards.to_vec(), reason: failure.message });
             }
             Err(failure) => return Err(failure.into()),
@@ -453,7 +455,7 @@ impl FanOut<'_> {
 }
 
 /// Splits the shard list of each node in `groups` into one entry per shard.
-fn split_by_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
+fn split_into_one_request_per_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
     groups.iter().flat_map(|(node, shards)| shards.iter().map(|shard| (*node, vec![*shard]))).collect()
 }
 

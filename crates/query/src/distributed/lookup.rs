@@ -58,10 +58,10 @@ impl LookupRequest {
             let response = match self {
                 Self::Series => LookupResponse::Series(source.series(request, limit)?),
                 Self::Names => LookupResponse::Strings(
-                    Terms::Names.collect_sorted_names_or_values(source, request, limit)?,
+                    Terms::Names.collect_sorted_label_names_or_values(source, request, limit)?,
                 ),
                 Self::Values(name) => LookupResponse::Strings(
-                    Terms::ValuesOf(name).collect_sorted_names_or_values(source, request, limit)?,
+                    Terms::ValuesOf(name).collect_sorted_label_names_or_values(source, request, limit)?,
                 ),
                 Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
                 Self::Metadata(family) => {
@@ -109,7 +109,7 @@ impl LookupResponse {
 
     /// Merges two responses, sorted and deduplicated, keeping at most `limit` entries (0 = all).
     pub(crate) fn merge(self, other: Self, limit: usize) -> Self {
-        fn merge_sorted<T: Ord>(mut items: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
+        fn merge_sort_dedup_and_truncate<T: Ord>(mut items: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
             items.append(&mut more);
             items.sort_unstable();
             items.dedup();
@@ -120,9 +120,9 @@ impl LookupResponse {
         }
 
         match (self, other) {
-            (Self::Series(all), Self::Series(more)) => Self::Series(merge_sorted(all, more, limit)),
+            (Self::Series(all), Self::Series(more)) => Self::Series(merge_sort_dedup_and_truncate(all, more, limit)),
             (Self::Strings(all), Self::Strings(more)) => Self::Strings(
-                merge_sorted(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
+                merge_sort_dedup_and_truncate(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
             ),
             (Self::Metadata(mut all), Self::Metadata(more)) => {
                 all.extend(more);
@@ -174,8 +174,8 @@ impl LookupResponse {
     }
 }
 
-/// A label set as a JSON object. Label sets are converted one at a time, because a map takes ten
-/// times the memory.
+/// A label set that is serialized as a JSON object. Label sets are converted to and from JSON one
+/// at a time, because holding them all as maps would take ten times the memory.
 struct LabelsJson(Labels);
 
 impl Serialize for LabelsJson {
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lookups_and_responses_round_trip() {
+    fn label_lookups_and_their_responses_survive_encoding() {
         let lookup = Lookup {
             request: LookupRequest::Values("a\"b".into()),
             tenant: TenantId::anonymous(),
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_responses_are_sorted_and_truncated() {
+    fn merged_label_lookup_responses_are_sorted_and_truncated() {
         let strings = |items: &[&str]| LookupResponse::Strings(items.iter().collect());
         assert_eq!(strings(&["b", "c"]).merge(strings(&["a", "b"]), 2), strings(&["a", "b"]));
     }

@@ -56,7 +56,7 @@ impl Leaf {
                 let permit =
                     frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
                 let source = self
-                    .take_snapshots_as_union(&fragment.shards, fragment.read_level, call.deadline)
+                    .take_union_of_shard_snapshots(&fragment.shards, fragment.read_level, call.deadline)
                     .await?;
                 let source = RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
                 let context = fragment.eval_context(Arc::clone(&call.budget));
@@ -96,7 +96,7 @@ impl Leaf {
                 let permit =
                     frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
                 let source =
-                    self.take_snapshots_as_union(&lookup.shards, lookup.read_level, call.deadline).await?;
+                    self.take_union_of_shard_snapshots(&lookup.shards, lookup.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
                 let lookup_request = lookup.request.clone();
                 let requests = lookup.build_select_requests(&call.budget);
@@ -132,14 +132,14 @@ impl Leaf {
     }
 
     /// Takes snapshots of `shards` and returns their union. The shards must not have series in
-    /// common; a requester that cannot rule that out requests each shard separately.
-    async fn take_snapshots_as_union(
+    /// common; if they might, the querying node sends a separate request for each shard.
+    async fn take_union_of_shard_snapshots(
         &self,
         shards: &[ShardId],
         level: ReadLevel,
         deadline: Instant,
     ) -> Result<ShardUnion, Failure> {
-        let snapshots = snapshot::take_shard_snapshots_without_retry(
+        let snapshots = snapshot::take_shard_read_snapshots_without_retry(
             self.frontend.shard_reader(),
             shards,
             level,

@@ -13,7 +13,7 @@ use crate::metrics::Metrics;
 
 /// Takes snapshots of `shards`, in order, with retries. Fails as soon as one shard fails
 /// permanently, and names that shard.
-pub(crate) async fn take_all_shard_snapshots_with_retries(
+pub(crate) async fn take_all_shard_read_snapshots_with_retries(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -24,13 +24,13 @@ pub(crate) async fn take_all_shard_snapshots_with_retries(
     try_join_all(
         shards
             .iter()
-            .map(|shard| take_shard_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)),
+            .map(|shard| take_shard_read_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)),
     )
     .await
 }
 
 /// Takes snapshots of `shards`, in order, without retries. The error names the shard that failed.
-pub(crate) async fn take_shard_snapshots_without_retry(
+pub(crate) async fn take_shard_read_snapshots_without_retry(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -48,11 +48,11 @@ pub(crate) async fn take_shard_snapshots_without_retry(
 }
 
 /// Whether retrying after `failure`, possibly on another node, may succeed.
-pub(crate) fn is_retryable(failure: &Failure) -> bool {
+pub(crate) fn is_shard_read_failure_retryable(failure: &Failure) -> bool {
     matches!(failure.code, Code::Unavailable | Code::WrongOwner)
 }
 
-async fn take_shard_snapshot_with_retries(
+async fn take_shard_read_snapshot_with_retries(
     reader: &dyn ShardReader,
     shard: ShardId,
     level: ReadLevel,
@@ -67,15 +67,15 @@ async fn take_shard_snapshot_with_retries(
             Ok(Err(failure)) => failure,
             Err(_) => {
                 let last_error = last_error.unwrap_or_else(|| "no response in time".to_owned());
-                return Err(unavailable_error(reader, &[shard], &last_error));
+                return Err(shards_unavailable_error(reader, &[shard], &last_error));
             }
         };
 
-        if !is_retryable(&failure) {
+        if !is_shard_read_failure_retryable(&failure) {
             return Err(failure.into());
         }
         if Instant::now() + backoff >= deadline {
-            return Err(unavailable_error(reader, &[shard], &failure.message));
+            return Err(shards_unavailable_error(reader, &[shard], &failure.message));
         }
 
         last_error = Some(failure.message);
@@ -86,7 +86,7 @@ async fn take_shard_snapshot_with_retries(
 }
 
 /// Returns the error for `shards` that are still unavailable after all retries.
-pub(crate) fn unavailable_error(reader: &dyn ShardReader, shards: &[ShardId], reason: &str) -> QueryError {
+pub(crate) fn shards_unavailable_error(reader: &dyn ShardReader, shards: &[ShardId], reason: &str) -> QueryError {
     let message = format!("{} not available: {reason}", reader.format_unavailable_shards(shards));
     QueryError::Unavailable { message, retry_after: Duration::from_secs(1) }
 }
@@ -128,7 +128,7 @@ mod tests {
         }
     }
 
-    async fn count_snapshots_from_flaky_shard(
+    async fn try_reading_from_flaky_shard(
         failures: u32,
         code: Code,
         timeout_ms: u64,
@@ -136,7 +136,7 @@ mod tests {
         let metrics = Metrics::register(&mut Registry::default(), 1);
         let reader = FlakyReader { failures: AtomicU32::new(failures), code };
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
-        let result = take_all_shard_snapshots_with_retries(
+        let result = take_all_shard_read_snapshots_with_retries(
             &reader,
             &[ShardId(3)],
             ReadLevel::Linearizable,
@@ -149,11 +149,11 @@ mod tests {
 
     #[tokio::test]
     async fn unavailable_shard_is_retried_until_deadline_and_named_in_error() {
-        assert_eq!(count_snapshots_from_flaky_shard(3, Code::Unavailable, 5_000).await, Ok(1));
+        assert_eq!(try_reading_from_flaky_shard(3, Code::Unavailable, 5_000).await, Ok(1));
         assert_eq!(
-            count_snapshots_from_flaky_shard(1_000, Code::Unavailable, 60).await,
+            try_reading_from_flaky_shard(1_000, Code::Unavailable, 60).await,
             Err("shard 3 is not available: no leader".into())
         );
-        assert_eq!(count_snapshots_from_flaky_shard(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
+        assert_eq!(try_reading_from_flaky_shard(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
     }
 }

@@ -24,7 +24,8 @@ const MIN_SERIES_FOR_THREADS: usize = 512;
 pub(crate) struct ShardUnion {
     shards: Vec<Arc<dyn SeriesSource>>,
     overlapping: bool,
-    /// Whether the shards represent regions, which have only the series of global rules in common.
+    /// Whether each shard stands for a federated region. The only series that regions have in
+    /// common are the results of global rules.
     pub(crate) spans_regions: bool,
 }
 
@@ -37,7 +38,7 @@ impl ShardUnion {
     }
 
     /// Returns the label sets that occur in more than one shard.
-    fn find_shared_series(&self, request: &SelectRequest) -> Result<HashSet<Labels>, Failure> {
+    fn find_series_in_multiple_shards(&self, request: &SelectRequest) -> Result<HashSet<Labels>, Failure> {
         let mut seen = HashSet::new();
         let mut shared = HashSet::new();
         for shard in &self.shards {
@@ -83,11 +84,11 @@ impl SeriesSource for ShardUnion {
         }
 
         let shared = if self.overlapping {
-            self.find_shared_series(request)?
+            self.find_series_in_multiple_shards(request)?
         } else if self.spans_regions
             && let Some(global) = crate::federation::global_series::restrict_to_global_rule_series(request)
         {
-            self.find_shared_series(&global)?
+            self.find_series_in_multiple_shards(&global)?
         } else {
             HashSet::new()
         };
@@ -95,8 +96,8 @@ impl SeriesSource for ShardUnion {
         Ok(Box::new(UnionIter {
             remaining_shards: self.shards.iter(),
             request: request.clone(),
-            // Series that occur in several shards are merged by their full label sets, so no labels
-            // can be projected away.
+            // Series that occur in several shards are merged by their full label sets, so if there
+            // are any, every shard must return all labels.
             projection: if shared.is_empty() { projection.clone() } else { Projection::default() },
             current: None,
             shared,
@@ -127,8 +128,8 @@ impl SeriesSource for ShardUnion {
         for result in results.into_iter().filter_map(|(_, result)| result.into_inner()) {
             merged.append(&mut result?);
         }
-        // Release the memory here, because the caller charges the query budget for the label sets
-        // that it keeps.
+        // Release the label sets' memory from the query's budget here, because the caller charges
+        // the budget again for those that it keeps.
         request.budget.release_memory(estimate_label_sets_bytes(&merged));
         if self.overlapping {
             merged.sort_unstable();
@@ -139,7 +140,7 @@ impl SeriesSource for ShardUnion {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted_names_or_values(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names.collect_sorted_label_names_or_values(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -149,7 +150,7 @@ impl SeriesSource for ShardUnion {
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
         Terms::ValuesOf(name)
-            .collect_sorted_names_or_values(self, request, limit)
+            .collect_sorted_label_names_or_values(self, request, limit)
             .map(|values| Vec::from(&values))
     }
 
@@ -161,14 +162,14 @@ impl SeriesSource for ShardUnion {
         self.shards.iter().try_for_each(|shard| shard.charge_label_lookup_to_budget(request, terms))
     }
 
-    fn add_label_names_or_values(
+    fn collect_label_names_or_values_into(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.add_label_names_or_values(request, terms, limit, found))
+        self.shards.iter().try_for_each(|shard| shard.collect_label_names_or_values_into(request, terms, limit, found))
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -226,8 +227,8 @@ struct UnionIter<'a> {
     current: Option<Box<dyn SeriesIter + 'a>>,
     /// The series that occur in several shards. They are buffered, merged and returned last.
     shared: HashSet<Labels>,
-    /// Whether the shards are regions that replicate each other, rather than shards that hold
-    /// different time ranges of a series.
+    /// Whether a series found in several shards consists of copies from regions that replicate each
+    /// other, rather than of parts with different time ranges.
     are_replicas: bool,
     buffered: HashMap<Labels, SeriesData>,
 }
@@ -277,11 +278,11 @@ mod tests {
     use model::seam::fake::MemorySource;
     use model::{Histogram, Matcher, TimeRange};
 
-    fn metric_labels(name: &str) -> Labels {
+    fn labels_with_only_metric_name(name: &str) -> Labels {
         Labels::from_pairs([("__name__", name)]).unwrap()
     }
 
-    fn select_all_request() -> SelectRequest {
+    fn request_selecting_all_series() -> SelectRequest {
         SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: vec![Matcher::new("__name__", model::MatchOp::Regex, ".+").unwrap()],
@@ -290,24 +291,24 @@ mod tests {
         }
     }
 
-    fn two_shard_union(overlapping: bool) -> ShardUnion {
+    fn build_union_of_two_test_shards(overlapping: bool) -> ShardUnion {
         let mut first = MemorySource::new();
-        first.push(&metric_labels("a"), 1, 10.0);
-        first.push(&metric_labels("a"), 3, 30.0);
-        first.push_histogram(&metric_labels("a"), 4, Arc::new(Histogram::default()));
+        first.push(&labels_with_only_metric_name("a"), 1, 10.0);
+        first.push(&labels_with_only_metric_name("a"), 3, 30.0);
+        first.push_histogram(&labels_with_only_metric_name("a"), 4, Arc::new(Histogram::default()));
         let mut second = MemorySource::new();
-        second.push_with_start(&metric_labels("a"), 2, 20.0, None, 7);
-        second.push(&metric_labels("a"), 3, 99.0);
-        second.push(&metric_labels("b"), 1, 1.0);
+        second.push_with_start(&labels_with_only_metric_name("a"), 2, 20.0, None, 7);
+        second.push(&labels_with_only_metric_name("a"), 3, 99.0);
+        second.push(&labels_with_only_metric_name("b"), 1, 1.0);
         if !overlapping {
             second = MemorySource::new();
-            second.push(&metric_labels("b"), 1, 1.0);
+            second.push(&labels_with_only_metric_name("b"), 1, 1.0);
         }
         ShardUnion::new(vec![Arc::new(first), Arc::new(second)], overlapping)
     }
 
-    fn collect_series(union: &ShardUnion) -> Vec<SeriesData> {
-        let request = select_all_request();
+    fn collect_sorted_series_of_shard_union(union: &ShardUnion) -> Vec<SeriesData> {
+        let request = request_selecting_all_series();
         let mut iter = union.select(&request).unwrap();
         let mut out = Vec::new();
         let mut data = SeriesData::default();
@@ -319,27 +320,27 @@ mod tests {
     }
 
     #[test]
-    fn disjoint_shards_are_concatenated() {
-        let union = two_shard_union(false);
-        let series = collect_series(&union);
+    fn union_of_disjoint_shards_returns_the_series_of_all_shards() {
+        let union = build_union_of_two_test_shards(false);
+        let series = collect_sorted_series_of_shard_union(&union);
         assert_eq!(series.iter().map(|d| d.labels.metric_name().to_owned()).collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(union.series(&select_all_request(), 0).unwrap().len(), 2);
-        assert_eq!(union.series(&select_all_request(), 1).unwrap().len(), 1);
-        assert_eq!(union.label_values(&select_all_request(), "__name__", 0).unwrap(), ["a", "b"]);
-        assert_eq!(union.label_names(&select_all_request(), 0).unwrap(), ["__name__"]);
+        assert_eq!(union.series(&request_selecting_all_series(), 0).unwrap().len(), 2);
+        assert_eq!(union.series(&request_selecting_all_series(), 1).unwrap().len(), 1);
+        assert_eq!(union.label_values(&request_selecting_all_series(), "__name__", 0).unwrap(), ["a", "b"]);
+        assert_eq!(union.label_names(&request_selecting_all_series(), 0).unwrap(), ["__name__"]);
     }
 
     #[test]
     fn exemplars_of_all_shards_are_sorted_by_labels_and_time() {
-        let exemplar = |timestamp, value| Exemplar { labels: metric_labels("trace"), value, timestamp };
+        let exemplar = |timestamp, value| Exemplar { labels: labels_with_only_metric_name("trace"), value, timestamp };
         let mut first = MemorySource::new();
         let mut second = MemorySource::new();
-        first.push_exemplar(&metric_labels("b"), exemplar(1, 1.0));
-        second.push_exemplar(&metric_labels("b"), exemplar(0, 2.0));
-        second.push_exemplar(&metric_labels("a"), exemplar(5, 3.0));
+        first.push_exemplar(&labels_with_only_metric_name("b"), exemplar(1, 1.0));
+        second.push_exemplar(&labels_with_only_metric_name("b"), exemplar(0, 2.0));
+        second.push_exemplar(&labels_with_only_metric_name("a"), exemplar(5, 3.0));
 
         let union = ShardUnion::new(vec![Arc::new(first), Arc::new(second)], true);
-        let found = union.exemplars(&select_all_request()).unwrap();
+        let found = union.exemplars(&request_selecting_all_series()).unwrap();
         let values: Vec<(&str, Vec<f64>)> = found
             .iter()
             .map(|s| (s.labels.metric_name(), s.exemplars.iter().map(|e| e.value).collect()))
@@ -349,13 +350,13 @@ mod tests {
 
     #[test]
     fn series_spanning_two_shard_map_versions_is_merged() {
-        let union = two_shard_union(true);
-        let series = collect_series(&union);
+        let union = build_union_of_two_test_shards(true);
+        let series = collect_sorted_series_of_shard_union(&union);
         assert_eq!(series.len(), 2);
         assert_eq!(series[0].timestamps, [1, 2, 3, 4]);
         assert_eq!(series[0].values[..3], [10.0, 20.0, 30.0]);
         assert_eq!(series[0].histograms.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [3]);
         assert_eq!(series[0].starts, [0, 7, 0, 0]);
-        assert_eq!(union.series(&select_all_request(), 0).unwrap().len(), 2);
+        assert_eq!(union.series(&request_selecting_all_series(), 0).unwrap().len(), 2);
     }
 }

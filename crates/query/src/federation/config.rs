@@ -9,7 +9,7 @@ use http_client::{HttpConfig, Secret};
 pub enum StoreKind {
     /// An Isobar cluster.
     Isobar,
-    /// An Isobar frontend that itself queries further regions.
+    /// An Isobar query frontend that federates further regions behind it.
     Federation,
     /// Prometheus, or a server with its remote read API.
     Prometheus,
@@ -37,7 +37,8 @@ impl StoreKind {
         Self::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether the store runs Isobar, and so evaluates fragments.
+    /// Whether the remote store runs Isobar, and so can evaluate query fragments (pushed-down parts
+    /// of a query plan).
     pub fn is_isobar(self) -> bool {
         matches!(self, Self::Isobar | Self::Federation)
     }
@@ -46,7 +47,8 @@ impl StoreKind {
 /// Controls whether aggregations are pushed down to a third-party store as PromQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorePushdown {
-    /// Push aggregations down only if the store's PromQL gives the same result.
+    /// Push aggregations down to the third-party store only if its PromQL engine gives the same
+    /// result as Isobar's.
     Exact,
     /// Push aggregations down even if the store's PromQL gives a different result.
     Always,
@@ -78,10 +80,11 @@ pub struct RegionConfig {
     /// How long to wait for an endpoint before probing it, and how long the probe may take before
     /// the request is also sent to the next endpoint.
     pub hedge_after: Duration,
-    /// Whether the silences stored in this region are forwarded to regions that need credentials.
+    /// Whether this region is trusted as a source of silences: if so, its silences are also copied
+    /// to regions that the frontend accesses with credentials.
     pub trust_silences: bool,
-    /// The maximum age of a label digest that may be used to skip the region. Zero disables
-    /// digests.
+    /// The maximum age up to which a digest (summary) of the region's labels is used to skip the
+    /// region in queries that it cannot match. Zero disables digests.
     pub digest_max_age: Duration,
     /// The HA deduplication settings. If they are enabled, the replica label is removed from series
     /// read from a Prometheus, as it is when its remote writes are stored.

@@ -29,7 +29,7 @@ const MAX_TENANTS: usize = 64;
 struct FetchedDigest {
     digest: Digest,
     as_of: Instant,
-    /// The digest covers the series with samples after this time, in ms.
+    /// The label digest covers the region's series that have samples after this time, in ms.
     after: i64,
 }
 
@@ -120,7 +120,7 @@ impl Digests {
         let as_of = Instant::now();
         let after = self.clock.now_ms().saturating_sub(DIGEST_WINDOW_MS);
         let lookup = Lookup {
-            request: LookupRequest::Digest(digest.label_hashes()),
+            request: LookupRequest::Digest(digest.value_hash_per_label()),
             tenant: tenant.clone(),
             shards: Vec::new(),
             epoch: Epoch(0),
@@ -148,8 +148,9 @@ mod tests {
 
     use super::*;
 
-    /// A mock region with the jobs `0..n`, which responds after a delay with the jobs that it had
-    /// at request time. It is unavailable while it has 60 to 89 jobs.
+    /// A mock region whose series have a growing number of `job` label values. It responds after a
+    /// delay with the values that it had at request time, and is unavailable while it has 60 to 89
+    /// of them.
     struct GrowingRegion(Mutex<u32>);
 
     impl RegionTransport for GrowingRegion {

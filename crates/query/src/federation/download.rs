@@ -33,8 +33,9 @@ impl MemoryCharge {
             .charge_memory(bytes as u64)
             .and_then(|()| self.budget.check_cancellation_and_limits());
 
-        // A local shortage of memory must not count as a failure of the remote store, so it is
-        // returned as `Cancelled`. The next check of the budget reports the real error.
+        // Return a local shortage of memory as `Cancelled`, because `Unavailable` would count as a
+        // failure of the remote store. The next check of the query's memory budget reports the real
+        // error.
         outcome.map_err(|failure| match failure.code {
             Code::Unavailable => Failure::new(Code::Cancelled, failure.message),
             _ => failure,
@@ -77,7 +78,7 @@ pub(super) fn is_gzipped(response: &OutboundResponse) -> bool {
 
 /// Sends `request`, charging the body to `budget` while it arrives. The body of a successful
 /// response stays compressed, and the caller must charge it for as long as it keeps it.
-pub(super) async fn download_within_memory_budget(
+pub(super) async fn download_within_query_memory_budget(
     client: &RequestClient,
     request: OutboundRequest<'_>,
     budget: &Arc<QueryBudget>,
@@ -100,7 +101,7 @@ pub(super) async fn download_within_memory_budget(
 
     let mut response = OutboundResponse { status: stream.status, headers: stream.headers, body };
     if response.status != 200 && is_gzipped(&response) {
-        response.body = formats::gzip::decompress(&response.body, MAX_ERROR_BYTES)
+        response.body = formats::gzip::decompress_gzip_with_limit(&response.body, MAX_ERROR_BYTES)
             .unwrap_or_else(|error| error.to_string().into_bytes());
     }
     Ok(response)

@@ -11,7 +11,7 @@ pub(super) struct ExternalLabels(pub(super) Option<Labels>);
 
 /// Adds `__name__!=""` if needed, because a selector must have a matcher that rejects the empty
 /// value.
-fn ensure_non_empty_matcher(mut matchers: Vec<Matcher>) -> Vec<Matcher> {
+fn add_name_matcher_if_all_match_empty(mut matchers: Vec<Matcher>) -> Vec<Matcher> {
     if matchers.iter().all(Matcher::matches_empty) {
         matchers.extend(Matcher::new(METRIC_NAME, MatchOp::NotEqual, ""));
     }
@@ -41,7 +41,7 @@ impl ExternalLabels {
                 pairs.iter().filter_map(|(name, value)| Some((name.scalar_text()?, value.scalar_text()?)));
             Labels::from_pairs(pairs.filter(|(_, value)| !value.is_empty())).ok()
         };
-        Self(golang::yaml::parse(yaml).ok().and_then(read))
+        Self(golang::yaml::parse_yaml_document(yaml).ok().and_then(read))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
@@ -74,7 +74,7 @@ impl ExternalLabels {
             }
             (None, _) => None,
         };
-        ensure_non_empty_matcher(matchers.iter().filter_map(widen).collect())
+        add_name_matcher_if_all_match_empty(matchers.iter().filter_map(widen).collect())
     }
 
     /// Translates `matchers` into selectors over the stored series that together find exactly the
@@ -101,7 +101,7 @@ impl ExternalLabels {
             };
             selectors = selectors.into_iter().flat_map(split).collect();
         }
-        selectors.into_iter().map(ensure_non_empty_matcher).collect()
+        selectors.into_iter().map(add_name_matcher_if_all_match_empty).collect()
     }
 }
 

@@ -182,7 +182,7 @@ impl Store {
         budget.check_cancellation_and_limits()?;
         let received_before = budget.received_bytes();
         let outcomes =
-            self.runtime.block_on(pair::read_all_replicas(&self.servers, tenant, async move |server| {
+            self.runtime.block_on(pair::read_from_all_prometheus_replicas(&self.servers, tenant, async move |server| {
                 let profile = server.get_or_fetch_server_config(tenant).await?;
                 let session = Session { store: self, server, profile, tenant, budget };
                 Ok((read(&session).await?, session.profile.external.0.is_some()))
@@ -197,8 +197,8 @@ impl Store {
 
         let mut results = self.collect_results_of_available_replicas(outcomes)?;
         if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
-            // Use only one replica: if the replica label is unknown, the series of both replicas
-            // would be counted.
+            // Use only one replica of the Prometheus HA pair: without knowing the label that tells
+            // the replicas apart, their series cannot be deduplicated and would count twice.
             results.truncate(1);
             self.report_warning(&format!(
                 "{REPLICA_NOT_READ}: merging needs access to /api/v1/status/config"

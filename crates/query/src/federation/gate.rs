@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout};
 
-use super::link::timeout_message;
+use super::link::format_no_response_timeout_message;
 use crate::{RegionTransport, Warnings};
 
 /// The number of consecutive slow failures that opens the circuit breaker.
@@ -106,14 +106,14 @@ impl RegionGate {
         };
         response.unwrap_or_else(|_| {
             Err(self
-                .count_unavailable_failure(format!("{}, after repeated timeouts", timeout_message(limit))))
+                .count_and_build_unavailable_error(format!("{}, after repeated timeouts", format_no_response_timeout_message(limit))))
         })
     }
 
     fn admit_through_circuit_breaker(&self, key: &BreakerKey) -> Admission {
         let mut breakers = self.breakers.lock();
-        // Drop breakers whose last failure is old, because it no longer reflects the region's
-        // state.
+        // Forget circuit breakers whose last failure is old, because that failure no longer
+        // reflects the region's state.
         breakers.retain(|_, breaker| {
             breaker.has_trial_request || breaker.last_failure.elapsed() < 2 * self.limits.timeout
         });
@@ -137,9 +137,9 @@ impl RegionGate {
     ) -> Result<Vec<u8>, Failure> {
         let started = Instant::now();
         let limit = self.limits.timeout;
-        let response = timeout(limit, self.send_with_permit(&key, request, &warnings))
+        let response = timeout(limit, self.send_within_concurrency_limit(&key, request, &warnings))
             .await
-            .unwrap_or_else(|_| Err(self.count_unavailable_failure(timeout_message(limit))));
+            .unwrap_or_else(|_| Err(self.count_and_build_unavailable_error(format_no_response_timeout_message(limit))));
 
         match &response {
             Ok(_) => self.close_circuit_breaker(&key),
@@ -150,7 +150,7 @@ impl RegionGate {
         response
     }
 
-    async fn send_with_permit(
+    async fn send_within_concurrency_limit(
         &self,
         (tenant, class): &BreakerKey,
         request: Vec<u8>,
@@ -158,11 +158,12 @@ impl RegionGate {
     ) -> Result<Vec<u8>, Failure> {
         let max_queued = self.limits.max_queued;
         let permit = self.permits[*class as usize].request_permit(tenant);
-        // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
+        // Reject the request only if the region's queue is full and this tenant holds more than a
+        // tenth of it, so that other tenants cannot lock this one out.
         if permit.tenant_and_total_waiter_counts().is_some_and(|(tenant_queued, total_queued)| {
             total_queued > max_queued && tenant_queued > max_queued / 10
         }) {
-            return Err(self.count_unavailable_failure(format!(
+            return Err(self.count_and_build_unavailable_error(format!(
                 "too many queries are waiting for it: limit {max_queued}"
             )));
         }
@@ -177,7 +178,7 @@ impl RegionGate {
         response
     }
 
-    fn count_unavailable_failure(&self, message: String) -> Failure {
+    fn count_and_build_unavailable_error(&self, message: String) -> Failure {
         self.failures.inc();
         Failure::new(Code::Unavailable, message)
     }

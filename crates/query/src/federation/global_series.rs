@@ -16,8 +16,9 @@ use model::{Failure, METRIC_NAME, MatchOp, Matcher};
 use super::Federation;
 use crate::distributed::candidates;
 
-/// The prefix of the error with which a region reports metrics of global rules; a JSON list of
-/// their names follows. Older frontends fetch all raw series after any error.
+/// The prefix of the error with which a region rejects a pushed-down query that selects metrics
+/// recorded by global rules; a JSON list of their names follows. Older frontends react to it, as to
+/// any error, by fetching all raw series.
 const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 
 /// Whether a selector has `__region__=""`, which selects the series of global rules and no others.
@@ -38,7 +39,7 @@ pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
 
 /// Whether a selector appears to be for recorded series (its metric name has a colon) and accepts
 /// series without a region label, yet does not select the series of global rules.
-fn unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
+fn selector_unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
     let has_recorded_name = |matcher: &Matcher| {
         let is_positive = matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
         matcher.name() == METRIC_NAME && is_positive && matcher.value().replace("(?:", "").contains(':')
@@ -52,12 +53,12 @@ fn unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
 impl Federation {
     /// Returns an info annotation for an empty result of `query`, if the cause may be that it omits
     /// the series of global rules.
-    pub fn explain_empty_result(&self, query: &str) -> Option<String> {
+    pub fn info_annotation_for_empty_query_result(&self, query: &str) -> Option<String> {
         if !self.regions.load().1.iter().any(|region| region.label.is_some()) {
             return None;
         }
         let expr = promql::parse(query, &promql::ParseOptions::ALL).ok()?;
-        expr.all_selectors().iter().any(|(selector, _)| unexpectedly_omits_global_rule_series(&selector.matchers)).then(|| {
+        expr.all_selectors().iter().any(|(selector, _)| selector_unexpectedly_omits_global_rule_series(&selector.matchers)).then(|| {
             format!(
                 "PromQL info: series of global rules are selected only by a metric name without a matcher on {REGION_LABEL}, \
                  or by {REGION_LABEL}=\"\""
@@ -73,8 +74,8 @@ pub(crate) fn restrict_to_global_rule_series(request: &SelectRequest) -> Option<
         .then(|| SelectRequest { matchers, ..request.clone() })
 }
 
-/// If the pushed-down subexpressions `parts` select metrics that global rules have recorded in
-/// `stored`, returns an error result that lists those metrics.
+/// If the pushed-down subexpressions `parts` select metrics that global (multi-region) rules have
+/// recorded in this region's storage, returns an error result that lists those metrics.
 pub(super) fn reject_pushdown_over_global_rule_series(
     parts: &[Part],
     stored: &dyn SeriesSource,

@@ -190,8 +190,9 @@ impl RegionIdentity {
         let a = &self.config;
         let b = &other.config;
         let same_access = a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
-        // A cluster that was restored from another's snapshot may have the same ID, so equal IDs
-        // are accepted if both clusters have verified their region names.
+        // A cluster that was restored from another cluster's snapshot may have the same cluster ID.
+        // So two regions with equal IDs count as different clusters if each has confirmed that the
+        // configured region name is its own.
         let same_cluster = || matches!((self.reported_cluster_identity(), other.reported_cluster_identity()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
         let same_process = || {
             let others = other.recent_process_ids();

@@ -19,7 +19,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
-use super::download::download_within_memory_budget;
+use super::download::download_within_query_memory_budget;
 use super::identity::{Identities, RegionIdentity};
 use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
@@ -90,7 +90,7 @@ pub(super) struct RegionRequest<'a> {
     pub(super) warnings: Option<&'a Warnings>,
 }
 
-fn unavailable_error(reason: impl Into<String>) -> Failure {
+fn region_unavailable_error(reason: impl Into<String>) -> Failure {
     Failure::new(Code::Unavailable, reason.into())
 }
 
@@ -100,10 +100,10 @@ fn merge_endpoint_failures(failures: &[Failure]) -> Failure {
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
     let http_status = rejections.chain(failures).find_map(|failure| failure.http_status);
-    Failure { http_status, ..unavailable_error(messages.join("; ")) }
+    Failure { http_status, ..region_unavailable_error(messages.join("; ")) }
 }
 
-pub(super) fn timeout_message(duration: Duration) -> String {
+pub(super) fn format_no_response_timeout_message(duration: Duration) -> String {
     format!(
         "no response within {}",
         model::time::format_duration(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX))
@@ -152,13 +152,13 @@ impl Link {
             422 => Failure::new(Code::Execution, text),
             _ => Failure {
                 http_status: Some(*status),
-                ..unavailable_error(format!("HTTP status {status}: {text}"))
+                ..region_unavailable_error(format!("HTTP status {status}: {text}"))
             },
         }
     }
 
-    /// Probes `endpoints` to learn which cluster each belongs to. An endpoint that fails keeps its
-    /// previous identity.
+    /// Probes a region's `endpoints` to learn which cluster each belongs to. An endpoint whose
+    /// probe fails keeps its previously known cluster id.
     async fn probe_endpoint_cluster_ids(&self, endpoints: impl IntoIterator<Item = usize>) {
         futures::future::join_all(
             endpoints
@@ -186,17 +186,17 @@ impl Link {
         }
     }
 
-    /// Calls [`Link::request_with_hedging`], and fails if the identities of the endpoints
+    /// Calls [`Link::send_hedged_request_to_region`], and fails if the identities of the endpoints
     /// contradict the configuration.
-    async fn request_with_identity_check(
+    async fn send_request_and_verify_endpoint_cluster_ids(
         &self,
         tenant: &TenantId,
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let initial_check = self.identified.get_or_init(async || {
             if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
-                // An endpoint that misses this timeout has its identity checked when it next
-                // responds.
+                // Ignore a timeout: an endpoint that does not report its cluster id in time is
+                // checked when it next responds.
                 let limit = self.config.hedge_after.min(self.config.timeout / 2);
                 let _ = timeout(
                     limit,
@@ -206,13 +206,13 @@ impl Link {
             }
         });
 
-        let (response, &()) = tokio::join!(self.request_with_hedging(tenant, request), initial_check);
-        self.identity.ensure_region_maps_to_one_cluster().map_err(unavailable_error)?;
+        let (response, &()) = tokio::join!(self.send_hedged_request_to_region(tenant, request), initial_check);
+        self.identity.ensure_region_maps_to_one_cluster().map_err(region_unavailable_error)?;
         response
     }
 
     /// Returns the body of the first response from any endpoint, within the region's timeout.
-    pub(super) async fn fetch_body(
+    pub(super) async fn fetch_response_body_from_region(
         &self,
         tenant: &TenantId,
         request: &RegionRequest<'_>,
@@ -226,18 +226,18 @@ impl Link {
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
-        self.context.tenancy.check_region_access(&self.config, tenant).map_err(unavailable_error)?;
+        self.context.tenancy.check_tenant_may_query_region(&self.config, tenant).map_err(region_unavailable_error)?;
         let count = u64::from(!request.is_uncounted);
         self.counters.requests.inc_by(count);
 
         let breaker_error = self.breaker_error.lock().clone();
         let response = match breaker_error {
             Some(error) => {
-                Err(Failure { http_status: error.http_status, ..unavailable_error(error.message) })
+                Err(Failure { http_status: error.http_status, ..region_unavailable_error(error.message) })
             }
-            None => timeout(limit, self.request_with_identity_check(tenant, request))
+            None => timeout(limit, self.send_request_and_verify_endpoint_cluster_ids(tenant, request))
                 .await
-                .unwrap_or_else(|_| Err(unavailable_error(timeout_message(limit)))),
+                .unwrap_or_else(|_| Err(region_unavailable_error(format_no_response_timeout_message(limit)))),
         };
 
         if response.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
@@ -249,7 +249,7 @@ impl Link {
 
     /// Sends `request` to the endpoint that responded last. Also sends it to the next endpoint
     /// whenever one fails or the most recently tried one is unresponsive.
-    async fn request_with_hedging(
+    async fn send_hedged_request_to_region(
         &self,
         tenant: &TenantId,
         request: &RegionRequest<'_>,
@@ -263,7 +263,7 @@ impl Link {
         loop {
             let newest = untried.next();
             calls.extend(newest.map(|endpoint| async move {
-                (endpoint, self.request_from_region_endpoint(endpoint, tenant, request).await)
+                (endpoint, self.send_to_endpoint_and_check_status(endpoint, tenant, request).await)
             }));
             tokio::select! {
                 finished = calls.next() => match finished {
@@ -339,10 +339,10 @@ impl Link {
         let limit = self.config.timeout.min(PROBE_TIMEOUT);
         timeout(limit, self.send_http_request(endpoint, tenant, &request))
             .await
-            .map_err(|_| unavailable_error(timeout_message(limit)))?
+            .map_err(|_| region_unavailable_error(format_no_response_timeout_message(limit)))?
     }
 
-    async fn request_from_region_endpoint(
+    async fn send_to_endpoint_and_check_status(
         &self,
         endpoint: usize,
         tenant: &TenantId,
@@ -411,15 +411,15 @@ impl Link {
             headers,
             body: request.body.clone(),
             response_limit: self.context.max_response_bytes,
-            // This timeout is only a backstop: callers apply a shorter one with their own error
-            // message.
+            // This HTTP timeout should never be reached: callers apply a shorter one with their own
+            // error message.
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
 
         let response = match request.budget {
-            Some(budget) => download_within_memory_budget(&self.client, outbound, budget).await,
+            Some(budget) => download_within_query_memory_budget(&self.client, outbound, budget).await,
             None => {
-                self.client.send_request(outbound).await.map_err(|error| unavailable_error(error.to_string()))
+                self.client.send_request(outbound).await.map_err(|error| region_unavailable_error(error.to_string()))
             }
         };
         let response = response.map_err(|failure| Failure {
@@ -470,7 +470,7 @@ impl RegionLink for Link {
         Box::pin(async move {
             let optional = !self.config.kind.is_isobar();
             match self
-                .fetch_body(
+                .fetch_response_body_from_region(
                     tenant,
                     &RegionRequest { path, is_path_optional: optional, ..RegionRequest::default() },
                 )
@@ -495,8 +495,8 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
         let tenancy = &self.context.tenancy;
         let request = RegionRequest {
-            // Silence polls are not counted, because every frontend polls for silences, even in
-            // regions that have no alerting.
+            // Requests for silences are excluded from the region's request and failure counters,
+            // because every frontend polls for silences, even in regions that have no alerting.
             is_uncounted: path.starts_with("/api/v1/region/silences"),
             method,
             path,
@@ -563,10 +563,10 @@ mod tests {
     fn merged_failures_keep_the_status_of_a_rejection() {
         let merge = |statuses: &[Option<u16>]| {
             let failures =
-                statuses.iter().map(|&http_status| Failure { http_status, ..unavailable_error("x") });
+                statuses.iter().map(|&http_status| Failure { http_status, ..region_unavailable_error("x") });
             merge_endpoint_failures(&Vec::from_iter(failures))
         };
-        assert_eq!(merge(&[None, None]), unavailable_error("x; x"));
+        assert_eq!(merge(&[None, None]), region_unavailable_error("x; x"));
         assert_eq!(merge(&[None, Some(503)]).http_status, Some(503));
         assert!(merge(&[Some(503), None, Some(403)]).is_http_rejection());
         assert!(!merge(&[Some(429)]).is_http_rejection());

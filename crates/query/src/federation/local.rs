@@ -70,7 +70,7 @@ impl LocalRegion {
 mod tests {
     use super::*;
 
-    fn strip_region_matchers_and_format(region: &LocalRegion, text: &str) -> Option<String> {
+    fn format_query_without_region_matchers(region: &LocalRegion, text: &str) -> Option<String> {
         let mut expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
         region.strip_region_matchers_in_expr(&mut expr).ok().map(|()| promql::prettify(&expr))
     }
@@ -89,15 +89,15 @@ mod tests {
             ("up{__region__=''}", None),
             ("up or max_over_time((up{__region__='us'})[5m:])", None),
         ] {
-            assert_eq!(strip_region_matchers_and_format(&eu, text).as_deref(), expected, "{text}");
+            assert_eq!(format_query_without_region_matchers(&eu, text).as_deref(), expected, "{text}");
         }
 
         assert_eq!(
-            strip_region_matchers_and_format(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(),
+            format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(),
             Some("up")
         );
-        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
-        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
-        assert_eq!(strip_region_matchers_and_format(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
+        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
+        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
+        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
     }
 }

@@ -97,14 +97,14 @@ impl MissingRegions {
 
     /// Makes the query also record in `provenance` which regions its data comes from.
     #[must_use]
-    pub fn with_region_provenance(self, provenance: Provenance) -> Self {
+    pub fn with_recording_of_source_regions(self, provenance: Provenance) -> Self {
         Self { provenance, ..self }
     }
 
     /// Marks the regions in `dispensable` as not needed for a complete result, so that the query
     /// waits only briefly for them.
     #[must_use]
-    pub fn with_dispensable_regions(self, dispensable: BTreeSet<String>) -> Self {
+    pub fn with_regions_not_needed_for_result(self, dispensable: BTreeSet<String>) -> Self {
         Self { dispensable, ..self }
     }
 

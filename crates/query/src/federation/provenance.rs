@@ -55,9 +55,9 @@ impl Provenance {
         regions
     }
 
-    /// Returns two subsets of `all_regions`: the regions that were missing when the newest samples
-    /// of global rules were recorded, and those that were missing for the newest samples or for
-    /// many older ones.
+    /// Returns two subsets of `all_regions`, based on the samples of global recording rules that
+    /// the query read: the regions whose data was missing from the newest of those samples, and the
+    /// regions whose data was missing from the newest or from many older ones.
     pub fn regions_missing_from_rule_samples(&self, all_regions: &[String]) -> [BTreeSet<String>; 2] {
         let recorded = self.sources.lock().recorded;
         let masks = recorded.map(|gaps| [gaps.in_some_newest, gaps.in_many]).unwrap_or_default();

@@ -3,8 +3,8 @@
 use std::ops::Deref;
 
 use engine::EvalContext;
-use engine::distribute::{Part, Partial, evaluate_pushdowns_with_delegate};
-use model::scope::{GLOBAL, SCOPE_LABEL, is_global};
+use engine::distribute::{Part, Partial, evaluate_subexpressions_with_external_aggregation};
+use model::scope::{GLOBAL, SCOPE_LABEL, has_global_rule_scope_label};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
 };
@@ -53,7 +53,7 @@ impl<S> RegionLabelledSource<S> {
     fn apply_region_label(&self, labels: &Labels) -> Labels {
         match &self.label {
             None => labels.clone(),
-            Some(_) if is_global(labels) => labels.without_label(SCOPE_LABEL),
+            Some(_) if has_global_rule_scope_label(labels) => labels.without_label(SCOPE_LABEL),
             Some((name, value)) => labels.with_label(name, value),
         }
     }
@@ -83,7 +83,7 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
         let delegate = |part: &Part| {
             store.map_or(Ok(None), |store| store.push_down_aggregation(part, self.label.as_ref(), context))
         };
-        evaluate_pushdowns_with_delegate(parts, self, context, order, &delegate)
+        evaluate_subexpressions_with_external_aggregation(parts, self, context, order, &delegate)
     }
 }
 

@@ -148,9 +148,9 @@ impl Regions {
         if !region.config.is_prometheus_ha_pair() {
             return Vec::new();
         }
-        // The connections to the two Prometheus replicas get separate identity records and failure
-        // counters: `Store` checks the identity of the HA pair as a whole, and counts a failure
-        // only if no replica responds.
+        // The connections to the two Prometheus replicas get their own, throwaway identity records
+        // and failure counters. The region's `Store` already checks the identity of the HA pair as
+        // a whole, and counts a failure only if no replica responds.
         let context = LinkContext { identities: Identities::default(), ..self.link_context.clone() };
         let counters = RegionCounters { failures: Counter::default(), ..region.counters.clone() };
 
@@ -164,8 +164,8 @@ impl Regions {
 
     fn build_third_party_region(&self, store: Arc<Store>) -> ForeignRegion {
         let reader = Arc::new(super::foreign::StoreReader { store: Arc::clone(&store) });
-        // The frontend that received the query already counts it in its metrics, so the frontend
-        // that evaluates this region's raw series gets a throwaway registry.
+        // This inner query frontend, which evaluates the third-party store's raw series, gets a
+        // throwaway metrics registry, because the outer frontend already counts the query.
         let clock = Arc::clone(&self.link_context.clock);
         ForeignRegion {
             frontend: Frontend::new(reader, self.query_config.clone(), clock, &mut Registry::default()),

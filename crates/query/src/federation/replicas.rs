@@ -10,7 +10,7 @@ mod random_tests;
 
 use engine::distribute::{RecordedGaps, merge_samples_from_other_region};
 use formats::import::{
-    copy_samples_at_positions, fill_gaps_from_other_replica, fill_gaps_without_reset_check, is_stale_at,
+    copy_samples_at_positions, fill_gaps_from_other_replica, fill_gaps_from_replica_without_counter_reset_check, is_staleness_marker_at_position,
 };
 use model::seam::SeriesData;
 
@@ -22,7 +22,7 @@ const ROUNDING_TOLERANCE: f64 = 1e-11;
 /// Adds the samples of the replica `other` where the series `preferred` has gaps.
 pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: SeriesData) {
     let lacks_regions = RecordedGaps::from_series(preferred).is_some_and(|gaps| !gaps.in_any.is_empty());
-    if lacks_regions || model::scope::is_global(&preferred.labels) {
+    if lacks_regions || model::scope::has_global_rule_scope_label(&preferred.labels) {
         // Each region evaluates a global rule at the same times, so for each time the sample that
         // was computed from more regions is kept.
         return merge_samples_from_other_region(preferred, &other);
@@ -36,8 +36,9 @@ pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: Serie
     remove_rounding_differences_between_replicas(preferred, &mut other);
     let merged = fill_gaps_without_false_counter_resets(preferred, &other);
 
-    // Use the replica `other` instead of the merged series if only it has the two samples that a
-    // rate needs: a scrape that is missing at the edge of a short range does not show as a gap.
+    // If the merged series has fewer than the two samples that `rate` needs and the replica `other`
+    // has them, use `other`. Gap filling misses this case, because a scrape that is missing at the
+    // edge of a short range does not look like a gap.
     let other_has_rate =
         count_non_stale_samples(&other) == other.timestamps.len() && other.timestamps.len() > 1;
     *preferred = if other_has_rate && count_non_stale_samples(&merged) < 2 { other } else { merged };
@@ -45,13 +46,13 @@ pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: Serie
 
 /// Returns the number of samples in `data` that are not staleness markers.
 fn count_non_stale_samples(data: &SeriesData) -> usize {
-    (0..data.timestamps.len()).filter(|index| !is_stale_at(data, *index)).count()
+    (0..data.timestamps.len()).filter(|index| !is_staleness_marker_at_position(data, *index)).count()
 }
 
 /// Fills the gaps of `preferred` with samples of `other`. If the series is a counter, samples that
 /// would be out of order by value are left out.
 fn fill_gaps_without_false_counter_resets(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
-    let merged = fill_gaps_without_reset_check(preferred, other);
+    let merged = fill_gaps_from_replica_without_counter_reset_check(preferred, other);
     if merged.timestamps == preferred.timestamps && merged.values == preferred.values {
         return merged;
     }
@@ -98,7 +99,7 @@ fn remove_rounding_differences_between_replicas(preferred: &SeriesData, other: &
 mod tests {
     use std::ops::Range;
 
-    use formats::import::counter_resets;
+    use formats::import::find_counter_resets;
     use model::Labels;
 
     use super::*;
@@ -118,7 +119,7 @@ mod tests {
         }
     }
 
-    fn merge_replicas(mut preferred: SeriesData, other: SeriesData) -> SeriesData {
+    fn merge_series_of_two_replicas(mut preferred: SeriesData, other: SeriesData) -> SeriesData {
         merge_replica_samples(&mut preferred, other);
         preferred
     }
@@ -133,10 +134,10 @@ mod tests {
                     let other = build_scraped_series_with_gap(offset, 32..38, |timestamp| {
                         1e6 + (timestamp + skew) as f64
                     });
-                    let merged = merge_replicas(preferred, other);
+                    let merged = merge_series_of_two_replicas(preferred, other);
 
                     let case = format!("offset {offset}, skew {skew}, gap {gap:?}");
-                    assert_eq!(counter_resets(&merged), [], "{case}");
+                    assert_eq!(find_counter_resets(&merged), [], "{case}");
                     assert!(
                         (97..=101).contains(&merged.timestamps.len()),
                         "{case}: {}",
@@ -151,11 +152,11 @@ mod tests {
     fn rounded_values_of_one_replica_do_not_reset_an_idle_counter() {
         for rounded in [1_234.567_890_12, 1_234.567_890_13] {
             for gap in [0..30, 40..60, 70..100] {
-                let merged = merge_replicas(
+                let merged = merge_series_of_two_replicas(
                     build_scraped_series_with_gap(0, gap, |_| 1_234.567_890_123_456),
                     build_scraped_series_with_gap(1_000, 0..0, |_| rounded),
                 );
-                assert_eq!(counter_resets(&merged), []);
+                assert_eq!(find_counter_resets(&merged), []);
                 assert!(merged.timestamps.len() >= 99);
             }
         }
@@ -165,7 +166,7 @@ mod tests {
     fn gap_is_not_filled_from_a_replica_that_scraped_a_different_counter() {
         let restarted =
             build_scraped_series_with_gap(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
-        let merged = merge_replicas(
+        let merged = merge_series_of_two_replicas(
             restarted.clone(),
             build_scraped_series_with_gap(1_000, 0..0, |timestamp| 1e9 + timestamp as f64),
         );
@@ -175,20 +176,20 @@ mod tests {
     #[test]
     fn long_gap_with_a_counter_reset_is_filled_completely() {
         let value = |timestamp| ((timestamp + 1_000 * INTERVAL) % (1_088 * INTERVAL)) as f64;
-        let merged = merge_replicas(
+        let merged = merge_series_of_two_replicas(
             build_scraped_series_with_gap(0, 10..90, value),
             build_scraped_series_with_gap(1_000, 0..0, value),
         );
         assert_eq!(merged.timestamps.len(), 100);
-        assert_eq!(counter_resets(&merged).len(), 1);
+        assert_eq!(find_counter_resets(&merged).len(), 1);
     }
 
     #[test]
-    fn short_range_keeps_two_samples_if_one_replica_has_both() {
+    fn merging_replicas_keeps_two_samples_for_rate_if_only_one_replica_has_two() {
         for offset in (0..INTERVAL).step_by(1_000) {
             for gap in [1..100, 0..99] {
                 let both = if gap.start == 0 { 0..98 } else { 2..100 };
-                let merged = merge_replicas(
+                let merged = merge_series_of_two_replicas(
                     build_scraped_series_with_gap(7_000, gap, |_| 1.0),
                     build_scraped_series_with_gap(offset, both, |_| 1.0),
                 );
@@ -198,29 +199,29 @@ mod tests {
     }
 
     #[test]
-    fn a_series_ends_only_when_it_ends_on_both_replicas() {
+    fn merged_series_goes_stale_only_if_stale_on_both_replicas() {
         let ending = |offset| {
             let mut data = build_scraped_series_with_gap(offset, 51..100, |_| 1.0);
             data.values[50] = model::stale_nan();
             data
         };
         let count_stale_markers =
-            |data: SeriesData| (0..data.timestamps.len()).filter(|index| is_stale_at(&data, *index)).count();
+            |data: SeriesData| (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index)).count();
 
         assert_eq!(
-            count_stale_markers(merge_replicas(
+            count_stale_markers(merge_series_of_two_replicas(
                 ending(0),
                 build_scraped_series_with_gap(1_000, 0..0, |_| 1.0)
             )),
             0
         );
         assert_eq!(
-            count_stale_markers(merge_replicas(
+            count_stale_markers(merge_series_of_two_replicas(
                 build_scraped_series_with_gap(0, 0..0, |_| 1.0),
                 ending(1_000)
             )),
             0
         );
-        assert_eq!(count_stale_markers(merge_replicas(ending(0), ending(1_000))), 1);
+        assert_eq!(count_stale_markers(merge_series_of_two_replicas(ending(0), ending(1_000))), 1);
     }
 }

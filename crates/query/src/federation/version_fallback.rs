@@ -22,7 +22,7 @@ pub(super) struct VersionFallback {
 /// Whether `failure` means that the region did not understand the encoding, the language version or
 /// a function. It cannot mean a bad query: the frontend has already checked the query, and
 /// evaluation errors arrive inside a partial result.
-fn is_version_mismatch(failure: &Failure) -> bool {
+fn is_region_version_mismatch_error(failure: &Failure) -> bool {
     failure.code == Code::Invalid
         || failure.code == Code::Execution && failure.message.contains(UNSUPPORTED_VERSION)
 }
@@ -36,7 +36,7 @@ impl RegionTransport for VersionFallback {
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             match RegionTransport::send_request(&*self.link, tenant, request.clone(), warnings).await {
-                Err(failure) if is_version_mismatch(&failure) => {
+                Err(failure) if is_region_version_mismatch_error(&failure) => {
                     self.raw.store.record_raw_series_fallback(&failure.message);
                     self.raw.send_request(tenant, request, warnings).await
                 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{Frontend, Options};
 use crate::QueryError;
-use crate::distributed::fan_out::region_name;
+use crate::distributed::fan_out::region_name_of_shards;
 
 const MAX_SUBEXPRESSIONS: usize = 40;
 
@@ -62,8 +62,8 @@ impl Frontend {
         let mut steps = Vec::new();
         let mut leaves = Vec::new();
         for (index, (depth, expr)) in subexpressions.iter().enumerate().take(MAX_SUBEXPRESSIONS) {
-            // The subexpression is wrapped in `count`, because the full query does not materialize
-            // its series either.
+            // Wrap the subexpression in `count`, so that its measured cost excludes building result
+            // series, which it does not do as part of the full query either.
             let counted = format!("count({expr})");
             let cost = self
                 .measure_query_cost(if index == 0 { text } else { &counted }, index > 0, range, &options())
@@ -92,7 +92,7 @@ impl Frontend {
                 Cost { series: cost.series, error: cost.error, .. } =
                     single_shard.measure_query_cost(&leaves.join(" + "), true, range, &options()).await;
             }
-            shards.push(match region_name(self.shard_reader(), &[shard]) {
+            shards.push(match region_name_of_shards(self.shard_reader(), &[shard]) {
                 Some(region) => json!({"region": region, "cost": cost}),
                 None => json!({"shard": shard.0, "cost": cost}),
             });
@@ -110,7 +110,8 @@ impl Frontend {
         (start, end, step): QueryRange,
         options: &Options,
     ) -> Cost {
-        // A missing region is reported as the error of this measurement, not as a partial response.
+        // If a region is unavailable, this cost measurement reports an error instead of measuring a
+        // partial response.
         let started = Instant::now();
         let options = &Options { missing_regions: None, ..options.clone() };
         let outcome = if start == end {

@@ -18,9 +18,9 @@ use crate::scheduler::threads::{self, Priority};
 /// The maximum number of times that a query is restarted after being preempted to free memory. One
 /// more preemption fails the query.
 const MAX_RESTARTS: u32 = 10;
-/// The maximum time that a part of another node's query waits for memory. The wait is limited to
-/// avoid a deadlock: that node holds memory in the meantime, for which a part of a local query may
-/// be waiting.
+/// The maximum time that a fragment of another node's distributed query waits for memory. The limit
+/// avoids a deadlock in which two nodes each hold memory for their own query while a fragment of
+/// the other's query waits for it.
 const PART_MEMORY_WAIT: Duration = Duration::from_secs(5);
 
 /// The timeout and the resource limits of one request to the query frontend.
@@ -50,8 +50,8 @@ pub(crate) struct CallContext {
     pub(crate) deadline: Instant,
     pub(super) started: Instant,
     pub(crate) limits: CallLimits,
-    /// The resource budget of the current attempt to run the query. Like `account`, it is replaced
-    /// on each restart.
+    /// The resource budget of the current attempt to run the query. Like the memory account
+    /// `account`, it is replaced when the query is restarted after being preempted to free memory.
     pub(crate) budget: Arc<QueryBudget>,
     pub(crate) account: Arc<Account>,
     pub(crate) active: ActiveQueryGuard,
@@ -111,8 +111,9 @@ impl CallContext {
         }
 
         self.restarts += 1;
-        // The previous attempt's memory is freed only once its threads have also dropped their
-        // references to its budget.
+        // The restarted query gets a new memory account and budget. The memory of its previous
+        // attempt is freed only once that attempt's threads have also dropped their references to
+        // the old budget.
         self.account = self.account.open_account_for_query_retry();
         self.budget = threads::new_cpu_yielding_query_budget(self.limits.query, Arc::clone(&self.account));
         self.active.replace_query_resource_budget(Arc::clone(&self.budget));

@@ -1,4 +1,5 @@
-//! The frontend's requests without an expression: series, labels, exemplars and metadata.
+//! The query frontend's requests that evaluate no PromQL expression: series, labels, exemplars and
+//! metadata.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 
 use super::{CallContext, Frontend, Options, format_selectors};
 use crate::distributed::candidates::SelectorScope;
-use crate::distributed::fan_out::{are_all_shards_local, failed_due_to_shard_move, reads_from_regions};
+use crate::distributed::fan_out::{are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
@@ -38,7 +39,7 @@ impl Frontend {
                 .await?
             {
                 LookupResponse::Series(series) => Ok(series),
-                _ => Err(unexpected_response_error()),
+                _ => Err(unexpected_lookup_response_error()),
             }
         };
         self.run_query_recording_metrics("series", run).await
@@ -136,7 +137,7 @@ impl Frontend {
                 .await?
             {
                 LookupResponse::Metadata(entries) => Ok(distinct_metadata(entries)),
-                _ => Err(unexpected_response_error()),
+                _ => Err(unexpected_lookup_response_error()),
             }
         };
         self.run_query_recording_metrics("metadata", run).await
@@ -156,7 +157,7 @@ impl Frontend {
             .await?
         {
             LookupResponse::Strings(strings) => Ok(strings),
-            _ => Err(unexpected_response_error()),
+            _ => Err(unexpected_lookup_response_error()),
         }
     }
 
@@ -246,7 +247,7 @@ impl Frontend {
 
             // A multi-region lookup releases its concurrency permit, so that waiting for a slow
             // region does not block other lookups.
-            let _permit = Some(permit).filter(|_| !reads_from_regions(self.shard_reader()));
+            let _permit = Some(permit).filter(|_| !is_cross_region_reader(self.shard_reader()));
             call.active.record_in_active_query_file();
             let fan_out = self.new_query_fan_out(call, epoch);
             if let Some(response) = fan_out
@@ -300,6 +301,6 @@ impl Frontend {
     }
 }
 
-fn unexpected_response_error() -> QueryError {
+fn unexpected_lookup_response_error() -> QueryError {
     QueryError::Internal("unexpected response type for a lookup".into())
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{Holder, Phase, large_query_capacity};
+use super::ledger::{Holder, Phase, memory_capacity_for_large_queries};
 use super::{Shared, State};
 use crate::error::QueryError;
 use crate::scheduler::threads;
@@ -26,8 +26,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// the available memory changes without an event.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A bit that is set in a query's arrival sequence number while it waits for a slow region, so that
-/// preemption treats it as younger than all other queries.
+/// A bit that is set in a query's arrival sequence number while it waits for a slow region. The
+/// query then counts as the newest, so any other query of its tenant may preempt it to get memory.
 const STALLED: u64 = 1 << 63;
 
 /// The signal that stops a query when it is preempted to free its memory.
@@ -109,7 +109,7 @@ impl Account {
     }
 
     fn acquire_memory(&self, needed: u64) -> Result<(), Failure> {
-        let limit = large_query_capacity(self.shared.budget);
+        let limit = memory_capacity_for_large_queries(self.shared.budget);
         if needed > limit {
             let message = format!(
                 "query processing would load too much data into memory: limit {limit} bytes (7/8 of --query.memory-budget)"
@@ -127,21 +127,22 @@ impl Account {
 
         let Some(victims) = state.ledger.select_queries_to_preempt(self.id, bytes, Instant::now()) else {
             self.signal.signal_preemption(bytes);
-            self.shared.preempt_query(&mut state, self.id);
+            self.shared.preempt_query_to_free_memory(&mut state, self.id);
             return self.fail_if_preempted_for_memory();
         };
-        victims.into_iter().for_each(|victim| self.shared.preempt_query(&mut state, victim));
+        victims.into_iter().for_each(|victim| self.shared.preempt_query_to_free_memory(&mut state, victim));
         self.set_reserved_memory_bytes(&mut state, bytes);
 
-        // Only compute threads wait for preempted queries to free their memory. Async runtime
-        // threads must not block, and only account for memory that is small or already allocated.
+        // Wait for the preempted queries to free their memory, but only on a query compute thread.
+        // Async runtime threads must not block, and they reserve only memory that is small or
+        // already allocated.
         while threads::is_compute_thread()
             && !self.is_preempted()
             && let Some(until) = state.ledger.memory_release_deadline(0)
         {
             match until.saturating_duration_since(Instant::now()) {
                 Duration::ZERO if self.is_rule => break,
-                Duration::ZERO => self.shared.preempt_query(&mut state, self.id),
+                Duration::ZERO => self.shared.preempt_query_to_free_memory(&mut state, self.id),
                 remaining => _ = self.shared.changed.wait_for(&mut state, remaining),
             }
         }
@@ -152,16 +153,16 @@ impl Account {
         self.fail_if_preempted_for_memory()
     }
 
-    /// Reserves `bytes` for encoding the result, until the query ends. They do not count against
-    /// the query's own limit.
+    /// Reserves `bytes` of the node's memory budget for encoding the query result, until the query
+    /// ends. They do not count against the per-query memory limit.
     pub(crate) fn reserve_memory_for_result_encoding(&self, bytes: u64) -> Result<(), Failure> {
         self.encoding_bytes.fetch_add(bytes, Ordering::Relaxed);
         let needed = self.granted.load(Ordering::Relaxed) + bytes;
         if needed <= GRANT_BYTES { Ok(()) } else { self.acquire_memory(needed) }
     }
 
-    /// Records that the evaluation has ended and that its result takes `bytes`. Fails if the query
-    /// has been preempted.
+    /// Records that the query's evaluation has ended, and resizes its memory reservation to the
+    /// `bytes` that its result takes. Fails if the query has been preempted.
     pub(crate) fn reserve_memory_for_query_result(&self, bytes: u64) -> Result<(), Failure> {
         if bytes <= GRANT_BYTES && !self.is_in_ledger.load(Ordering::Relaxed) {
             return Ok(());
@@ -213,8 +214,7 @@ impl Account {
         next
     }
 
-    /// Waits until there is enough memory for the [next attempt](Account::open_for_next_attempt) of
-    /// a preempted query to start.
+    /// Waits until there is enough memory to restart a query that was preempted to free its memory.
     pub(crate) async fn wait_for_memory_to_restart_query(&self) {
         loop {
             tokio::time::sleep(RESTART_POLL_INTERVAL).await;
@@ -226,7 +226,7 @@ impl Account {
 
     pub(super) fn try_restart_preempted_query(&self) -> bool {
         let mut state = self.shared.lock_and_update_memory_capacity();
-        let may_restart = state.ledger.may_restart(self.id, Instant::now());
+        let may_restart = state.ledger.may_restart_preempted_query(self.id, Instant::now());
         if may_restart {
             self.get_or_create_memory_ledger_entry(&mut state).phase = Phase::Restarted;
         }
@@ -273,8 +273,9 @@ impl Drop for Account {
     }
 }
 
-/// Keeps the result of the last request made with an [`Options`](crate::Options) value charged to
-/// the node's memory budget, until all clones are dropped.
+/// Keeps a query result charged to the node's memory budget until all clones of this handle are
+/// dropped. It holds the result of the last query that was run with the same
+/// [`Options`](crate::Options).
 #[derive(Clone, Debug, Default)]
 pub struct ResultMemory(Arc<Mutex<Option<Arc<Account>>>>);
 
@@ -283,9 +284,9 @@ impl ResultMemory {
         *self.0.lock() = account;
     }
 
-    /// Transfers the memory of the result to a response that has `buffer_bytes` of buffers.
-    /// `encoded_bytes` is the size of the encoded form, if that has replaced the result. Returns
-    /// `None` if there is no result.
+    /// Hands the memory reservation of a query result over to its HTTP response, adding
+    /// `buffer_bytes` for the response's buffers. `encoded_bytes` is the size of the encoded
+    /// response, if that has replaced the result in memory. Returns `None` if there is no result.
     ///
     /// # Errors
     /// Fails if the result has already been preempted to free its memory.

@@ -24,9 +24,9 @@ use super::account::PreemptionSignal;
 pub(super) const SLOW_RESPONSE: Duration = Duration::from_secs(60);
 /// How long other queries wait for a preempted query to free its memory.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a preempted query waits for 25 % more memory than it had reached, so that it does not
-/// restart only to be preempted again. The wait is bounded, because the query may have been almost
-/// done.
+/// How long a query that was preempted for lack of memory delays its restart until 25 % more memory
+/// than it had used is available, so that it is not preempted again. The wait is bounded, because
+/// the query may have been almost done and may not need that margin.
 const MARGIN_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,8 +38,8 @@ pub(super) enum Phase {
         since: Instant,
     },
     Running,
-    /// The query is running again after a preemption. A tenant has only one such query at a time,
-    /// or they would preempt each other again.
+    /// The query is running again after being preempted for lack of memory. A tenant has only one
+    /// restarted query at a time, because several would preempt each other again.
     Restarted,
     /// The evaluation has ended, and the query's result is being sent to the client.
     Delivering {
@@ -57,7 +57,8 @@ pub(super) enum Phase {
 pub(super) struct Holder {
     pub(super) tenant: TenantId,
     pub(super) is_rule: bool,
-    /// The arrival order, which is lower for older queries and survives a restart.
+    /// The query's arrival number, which is lower for older queries and is kept when a preempted
+    /// query restarts.
     pub(super) arrival: u64,
     pub(super) bytes: u64,
     pub(super) phase: Phase,
@@ -82,7 +83,7 @@ fn sum_query_memory_bytes<'l>(entries: impl IntoIterator<Item = &'l Entry<'l>>) 
     entries.into_iter().map(|(_, holder)| holder.bytes).sum()
 }
 
-fn memory_by_fair_share_key<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
+fn memory_by_tenant_and_query_kind<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
     let mut held = HashMap::new();
     for (_, holder) in entries {
         *held.entry(holder.memory_fair_share_key()).or_default() += holder.bytes;
@@ -92,7 +93,7 @@ fn memory_by_fair_share_key<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l Ten
 
 /// Returns the portion of `capacity` that large queries may hold. The rest is kept for small ones,
 /// so that dashboards and a large query do not displace each other.
-pub(super) fn large_query_capacity(capacity: u64) -> u64 {
+pub(super) fn memory_capacity_for_large_queries(capacity: u64) -> u64 {
     capacity - capacity / 8
 }
 
@@ -133,8 +134,8 @@ impl Ledger {
             self.unpreempted_queries().filter(|(other, _)| *other != id).collect();
         let mut victims = Vec::new();
 
-        while !self.fits_in_capacity(requester, bytes, &others) {
-            let held = memory_by_fair_share_key(&others);
+        while !self.query_fits_in_memory_capacity(requester, bytes, &others) {
+            let held = memory_by_tenant_and_query_kind(&others);
             let requester_share = held.get(&requester.memory_fair_share_key()).unwrap_or(&0) + bytes;
             let may_take = |other: &Holder| match other.phase {
                 _ if requester.is_rule != other.is_rule => requester.is_rule,
@@ -152,18 +153,19 @@ impl Ledger {
         Some(victims)
     }
 
-    fn fits_in_capacity(&self, requester: &Holder, bytes: u64, others: &[Entry<'_>]) -> bool {
+    fn query_fits_in_memory_capacity(&self, requester: &Holder, bytes: u64, others: &[Entry<'_>]) -> bool {
         let total = bytes + sum_query_memory_bytes(others);
         if requester.is_rule {
-            // If only rule queries hold memory, they may use the whole budget: the current capacity
-            // may still count memory that ad-hoc queries have just freed as unavailable.
+            // If only rule queries hold memory, they may use the whole memory budget. The current
+            // capacity can be too low, because it may not yet reflect memory that ad-hoc queries
+            // have just freed.
             let has_only_rules = others.iter().all(|(_, other)| other.is_rule);
             return total <= if has_only_rules { self.budget } else { self.capacity };
         }
         let large = bytes
             + sum_query_memory_bytes(others.iter().filter(|(_, other)| self.is_large_query(other.bytes)));
         total <= self.capacity
-            && (!self.is_large_query(bytes) || large <= large_query_capacity(self.capacity))
+            && (!self.is_large_query(bytes) || large <= memory_capacity_for_large_queries(self.capacity))
     }
 
     /// Returns the index in `entries` of the next query to preempt. A running evaluation is
@@ -173,7 +175,7 @@ impl Ledger {
         entries: &[Entry<'_>],
         is_eligible: impl Fn(&Holder) -> bool,
     ) -> Option<usize> {
-        let held = memory_by_fair_share_key(entries);
+        let held = memory_by_tenant_and_query_kind(entries);
         (0..entries.len()).filter(|index| is_eligible(entries[*index].1)).max_by_key(|index| {
             let holder = entries[*index].1;
             (
@@ -199,8 +201,8 @@ impl Ledger {
         victims
     }
 
-    /// Returns the deadline for preempted queries to free their memory. Returns `None` if there are
-    /// none, or if `extra_bytes` already fit.
+    /// Returns the deadline for preempted queries to free their memory. Returns `None` if no
+    /// preempted query holds memory, or if `extra_bytes` more already fit in the memory capacity.
     pub(super) fn memory_release_deadline(&self, extra_bytes: u64) -> Option<Instant> {
         let deadlines = self.holders.values().filter_map(|holder| match holder.phase {
             Phase::Preempted { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
@@ -211,7 +213,7 @@ impl Ledger {
 
     /// Whether the preempted query `id` can get the memory that it needs to restart, and no other
     /// query of its tenant has precedence. Small queries go first, then old ones.
-    pub(super) fn may_restart(&self, id: u64, now: Instant) -> bool {
+    pub(super) fn may_restart_preempted_query(&self, id: u64, now: Instant) -> bool {
         let Some(requester @ Holder { phase: Phase::Waiting { reached, .. }, .. }) = self.holders.get(&id)
         else {
             return false;
@@ -225,18 +227,18 @@ impl Ledger {
         let is_ahead = |other: &Holder| matches!(other.phase, Phase::Waiting { reached: theirs, .. } if order(theirs, other) < order(*reached, requester));
 
         group().all(|(_, other)| other.phase != Phase::Restarted)
-            && self.has_room_to_restart(id, now)
-            && !group().any(|(id, other)| is_ahead(other) && self.has_room_to_restart(*id, now))
+            && self.has_memory_to_restart_query(id, now)
+            && !group().any(|(id, other)| is_ahead(other) && self.has_memory_to_restart_query(*id, now))
     }
 
-    fn has_room_to_restart(&self, id: u64, now: Instant) -> bool {
+    fn has_memory_to_restart_query(&self, id: u64, now: Instant) -> bool {
         let Some(Phase::Waiting { reached, since }) = self.holders.get(&id).map(|holder| holder.phase) else {
             return false;
         };
         let wanted = if now - since < MARGIN_WAIT { reached + reached / 4 } else { reached };
-        // Cap the required memory at the current capacity for large queries, which may still count
-        // memory that this query has just freed as unavailable.
-        let bytes = wanted.min(large_query_capacity(self.capacity));
+        // Require no more memory than large queries may currently hold. That limit can be too low,
+        // because it may not yet reflect the memory that this query has just freed.
+        let bytes = wanted.min(memory_capacity_for_large_queries(self.capacity));
         self.memory_release_deadline(bytes).is_none()
             && self.select_queries_to_preempt(id, bytes, now).is_some()
     }

@@ -4,7 +4,7 @@ use model::Code;
 use model::seam::MemoryAccount as _;
 
 use super::account::GRANT_BYTES;
-use super::ledger::{SLOW_RESPONSE, large_query_capacity};
+use super::ledger::{SLOW_RESPONSE, memory_capacity_for_large_queries};
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -25,7 +25,7 @@ fn total_reserved_query_bytes(memory: &QueryMemory) -> u64 {
 }
 
 #[test]
-fn single_query_gets_all_but_the_reserve_for_small_queries() {
+fn single_query_gets_all_memory_except_the_reserve_for_small_queries() {
     let memory = new_test_memory_budget();
     let large = open_memory_account_with_mib(&memory, "a", 70);
     assert_eq!(large.grow_memory_usage_to(71 * MIB).unwrap_err().code, Code::TooMany);
@@ -44,7 +44,7 @@ fn single_query_gets_all_but_the_reserve_for_small_queries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_is_preempted_by_tenant_using_less_memory_but_by_own_tenant_only_when_slow() {
+async fn query_response_loses_its_memory_to_a_lighter_tenant_but_to_its_own_tenant_only_when_slow() {
     let memory = new_test_memory_budget();
     let response = open_memory_account_with_mib(&memory, "a", 60);
     response.reserve_memory_for_query_result(60 * MIB).unwrap();
@@ -122,7 +122,7 @@ fn process_memory_pressure_preempts_ad_hoc_queries_but_not_rules() {
 }
 
 #[tokio::test]
-async fn freed_memory_is_purged_before_the_next_query_takes_it() {
+async fn freed_query_memory_is_returned_to_the_os_before_the_next_query_reserves_it() {
     static PURGES: AtomicU64 = AtomicU64::new(0);
     let purge = || _ = PURGES.fetch_add(1, Ordering::Relaxed);
     let memory = QueryMemory::with_memory_probe(80 * MIB, u64::MAX, || None, purge);
@@ -160,7 +160,7 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
                 let is_rule = index % 8 == 7;
                 let tenant = TenantId::new(&random(3).to_string()).unwrap();
                 let size = GRANT_BYTES
-                    + random(if is_rule { 20 * MIB } else { large_query_capacity(80 * MIB) - GRANT_BYTES });
+                    + random(if is_rule { 20 * MIB } else { memory_capacity_for_large_queries(80 * MIB) - GRANT_BYTES });
                 SimulatedQuery {
                     account: memory.open_query_memory_account(&tenant, is_rule),
                     is_rule,

@@ -114,8 +114,8 @@ fn encode_active_query_entry(query: &str, tenant: &TenantId, started_ms: i64) ->
         if text.len() <= SLOT_BYTES || length == 0 {
             return text;
         }
-        // JSON escaping expands one byte to at most six, so at least a sixth of the excess has to
-        // be cut from the query.
+        // The JSON is too long, so shorten the query text by at least a sixth of the excess: JSON
+        // escaping expands one byte to at most six.
         length = length.saturating_sub((text.len() - SLOT_BYTES).div_ceil(6));
     }
 }

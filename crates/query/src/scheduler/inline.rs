@@ -24,7 +24,8 @@ fn is_cheap_to_evaluate(expr: &Expr, height: usize) -> bool {
         ExprKind::Selector(selector) => {
             selector.extended == Extended::None && selector.modifiers.offset_expr.is_none()
         }
-        // `count_values` can produce a column for each sample.
+        // `count_values` is never cheap, because it can produce one output series for each input
+        // sample.
         ExprKind::Aggregate(aggregate) if aggregate.op == AggregateOp::CountValues => false,
         ExprKind::Aggregate(_) | ExprKind::Binary(_) | ExprKind::Unary(..) | ExprKind::Paren(_) => {
             height > 1 && expr.children().into_iter().all(|child| is_cheap_to_evaluate(child, height - 1))
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_short_expressions_over_instant_selectors_are_simple() {
+    fn only_short_promql_expressions_over_instant_selectors_count_as_cheap() {
         let is_simple = |text| {
             is_cheap_to_evaluate(&promql::parse(text, &promql::ParseOptions::default()).unwrap(), MAX_HEIGHT)
         };

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_queue_rejects_and_waiter_times_out() {
+    async fn full_query_queue_rejects_new_queries_and_a_queued_query_times_out() {
         let pool = new_permit_pool(1, 1);
         let held = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let now = Instant::now();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn panic_is_an_internal_error_and_releases_the_permit() {
+    async fn query_panic_is_an_internal_error_and_releases_its_concurrency_permit() {
         let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
         let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deadline_frees_the_caller_but_holds_the_permit_until_work_ends() {
+    async fn query_past_its_deadline_returns_immediately_but_holds_its_permit_until_its_work_ends() {
         let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
         let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();

@@ -85,7 +85,7 @@ pub(crate) fn spawn_compute_task_with_priority<T: Send + 'static>(
 
 /// Starts encoding a small portion of a response on a query thread, with at most two such tasks per
 /// core. `work` must be short, since all large responses wait for it.
-pub async fn spawn_encoding_task<T: Send + 'static>(
+pub async fn spawn_response_encoding_task<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(2 * *CORES));
@@ -100,7 +100,7 @@ pub async fn spawn_encoding_task<T: Send + 'static>(
 /// Yields the core if the thread's time slice is over. Work that does not check a `QueryBudget`
 /// must call this at least every 0.1 ms. Does nothing outside compute threads.
 pub fn yield_if_time_slice_expired() {
-    count_series_and_yield_if_due(SERIES_PER_CLOCK_CHECK);
+    count_series_and_yield_cpu_if_due(SERIES_PER_CLOCK_CHECK);
 }
 
 /// Marks the current thread as a compute thread with time slices, until dropped.
@@ -135,7 +135,7 @@ thread_local! {
 
 /// Creates a query budget whose checks make compute threads yield at the end of their time slice.
 pub(crate) fn new_cpu_yielding_query_budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
-    QueryBudget::new_with_yield_hook(limits, Some(account), count_series_and_yield_if_due)
+    QueryBudget::new_with_yield_hook(limits, Some(account), count_series_and_yield_cpu_if_due)
 }
 
 /// Whether the caller runs on a compute thread, and so may block.
@@ -143,7 +143,7 @@ pub(crate) fn is_compute_thread() -> bool {
     SLICE_END.get().is_some()
 }
 
-fn count_series_and_yield_if_due(series: usize) {
+fn count_series_and_yield_cpu_if_due(series: usize) {
     SERIES_SINCE_CLOCK_CHECK.set(SERIES_SINCE_CLOCK_CHECK.get() + series);
     if SERIES_SINCE_CLOCK_CHECK.get() < SERIES_PER_CLOCK_CHECK {
         return;
@@ -200,7 +200,7 @@ impl Drop for CoreClaim<'_> {
 
 /// Moves this thread to another CPU if it runs on `busy_cpu`. Some kernels pack the threads of a
 /// nearly idle machine onto a few CPUs, and spread them only after most queries have ended.
-fn move_off_cpu(busy_cpu: usize) -> rustix::io::Result<()> {
+fn move_thread_off_busy_cpu(busy_cpu: usize) -> rustix::io::Result<()> {
     if rustix::thread::sched_getcpu() != busy_cpu {
         return Ok(());
     }
@@ -211,8 +211,8 @@ fn move_off_cpu(busy_cpu: usize) -> rustix::io::Result<()> {
     rustix::thread::sched_setaffinity(None, &allowed)
 }
 
-/// Runs `work` on each of `items`, until it returns false. Processing starts on the calling thread,
-/// and helper threads join once `work` calls the callback that is its second argument.
+/// Runs `work` on each of `items`, until it returns false. Processing starts on the calling thread.
+/// `work` can request helper threads by calling the callback that it gets as its second argument.
 pub(crate) fn for_each_parallel<T: Sync>(items: &[T], work: impl Fn(&T, &dyn Fn()) -> bool + Sync) {
     for_each_on_free_cores(&FREE_CORES, items, work);
 }
@@ -235,7 +235,7 @@ fn for_each_on_free_cores<T: Sync>(
     // Helper threads need the async runtime to read replicas on other nodes.
     let runtime = Handle::try_current().ok();
     let run_helper = &|_core: CoreClaim<'_>, busy: usize| {
-        if let Err(error) = move_off_cpu(busy) {
+        if let Err(error) = move_thread_off_busy_cpu(busy) {
             tracing::debug!(%error, "failed to move a helper thread to another CPU");
         }
         let _runtime_guard = runtime.as_ref().map(Handle::enter);
@@ -279,7 +279,7 @@ mod tests {
 
     /// Processes eight items, of which the first `together` wait for each other, and returns the
     /// number of threads used.
-    fn count_threads_used(cores: isize, is_large: bool, together: usize) -> usize {
+    fn count_threads_used_for_parallel_work(cores: isize, is_large: bool, together: usize) -> usize {
         let free = AtomicIsize::new(cores);
         let barrier = Barrier::new(together);
         let done = Mutex::new(Vec::new());
@@ -306,7 +306,7 @@ mod tests {
             QueryBudget::new_with_yield_hook(
                 QueryLimits::from_memory_limit(0),
                 None,
-                count_series_and_yield_if_due,
+                count_series_and_yield_cpu_if_due,
             )
             .check_cancellation_and_limits_after_series(SERIES_PER_CLOCK_CHECK)
             .unwrap();
@@ -327,15 +327,15 @@ mod tests {
     fn cpu_affinity_is_restored_after_moving_off_a_cpu() {
         let allowed = rustix::thread::sched_getaffinity(None).unwrap();
         // Moving the thread fails if the process may use only one CPU.
-        assert_eq!(move_off_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
+        assert_eq!(move_thread_off_busy_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
         assert_eq!(rustix::thread::sched_getaffinity(None).unwrap(), allowed);
     }
 
     #[test]
-    fn large_work_uses_all_free_cores_and_small_work_uses_one() {
-        assert_eq!(count_threads_used(3, true, 3), 3);
-        assert_eq!(count_threads_used(64, true, 8), 8);
-        assert_eq!(count_threads_used(3, false, 1), 1);
-        assert_eq!(count_threads_used(-2, true, 1), 1);
+    fn large_query_work_uses_all_free_cores_and_small_work_uses_one() {
+        assert_eq!(count_threads_used_for_parallel_work(3, true, 3), 3);
+        assert_eq!(count_threads_used_for_parallel_work(64, true, 8), 8);
+        assert_eq!(count_threads_used_for_parallel_work(3, false, 1), 1);
+        assert_eq!(count_threads_used_for_parallel_work(-2, true, 1), 1);
     }
 }

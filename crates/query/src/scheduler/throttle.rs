@@ -35,8 +35,8 @@ static THROTTLE: LazyLock<Throttle> = LazyLock::new(|| Throttle {
 struct Throttle {
     /// The instant from which all times in the throttle are measured.
     origin: Instant,
-    /// The time in ms since `origin` until which the process is assumed to have no CPU limit, so
-    /// that threads can skip the lock.
+    /// The time in ms since `origin` until which the process is assumed to have no CPU limit. Until
+    /// then, query threads need not lock the token bucket.
     unlimited_until_ms: AtomicU64,
     /// The token bucket, and the time at which the CPU limit is next read. Threads hold the lock
     /// while they wait, so that queries proceed in turn.
@@ -45,7 +45,7 @@ struct Throttle {
 }
 
 /// Returns the counter of seconds for which queries were throttled.
-pub(crate) fn throttled_seconds_counter() -> Counter<f64, AtomicU64> {
+pub(crate) fn query_throttled_seconds_counter() -> Counter<f64, AtomicU64> {
     THROTTLE.waited.clone()
 }
 

@@ -11,9 +11,11 @@ const VERSION: u64 = 1;
 /// A request for the queue records of a node that one endpoint has not yet confirmed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StatusRequest {
-    /// The [`Status::session`] of the queue run that the position `after` refers to.
+    /// The [`Status::session`] in which the requester obtained the position `after`. The session
+    /// changes when the responder's remote write queue restarts.
     pub(super) session: u64,
-    /// The requester already has the records up to and including this position.
+    /// The requesting node already knows the responder's remote write queue records up to and
+    /// including this position.
     pub(super) after: Position,
     /// Whether the requesting node's remote write queue is blocked by samples that the responding
     /// node has not yet sent.
@@ -25,11 +27,12 @@ pub(crate) struct StatusRequest {
 /// the endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
-    /// Identifies one run of the queue; changes when the queue is restarted.
+    /// Identifies one run of the node's remote write queue, and changes when the queue is
+    /// restarted.
     pub(super) session: u64,
     /// The endpoint has confirmed all records before this position.
     pub(super) confirmed: Position,
-    /// Whether the queue has more records after `records`.
+    /// Whether the remote write queue has further records beyond those listed in `records`.
     pub(super) has_more: bool,
     /// Whether the queue has a backlog: samples that were queued before a failed request or a
     /// restart, or that have waited well beyond `batch_send_deadline`.
@@ -124,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_round_trip_and_corrupt_ones_do_not_panic() {
+    fn remote_write_queue_status_messages_round_trip_and_corrupt_ones_do_not_panic() {
         let position = Position { segment: 3, offset: 16 };
         let record =
             Arc::new(RecordSummary { position, received_at: -1, keys: vec![(u64::MAX, i64::MIN), (2, 3)] });

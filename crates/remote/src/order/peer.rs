@@ -18,7 +18,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_millis(100);
 /// The delay between background retries of an unreachable node.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node that reports status requests as unsupported is assumed to be still starting.
+/// How long a peer that rejects requests for its remote write queue status as unsupported is
+/// assumed to be still starting, rather than running an older version.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a status request to a node.
@@ -35,14 +36,15 @@ pub(super) enum Response {
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) window: Window,
-    /// The peer's last report on its remote write queue, without the queued records, which are kept
-    /// in `window`.
+    /// The status that the peer last reported for its remote write queue, without the list of
+    /// queued records, which is kept in `window`.
     pub(super) status: Status,
     pub(super) is_down: bool,
     /// Whether this node has stopped waiting for the peer, until the peer comes back or makes
     /// progress.
     pub(super) is_skipped: bool,
-    /// Whether the peer has older samples of a series that this node is about to send.
+    /// Whether this node's remote write is waiting for the peer to send older samples of the same
+    /// series first.
     pub(super) is_awaited: bool,
     /// The time since which the peer has held up this node's remote write without making progress,
     /// although the remote write endpoint is up.
@@ -54,7 +56,7 @@ pub(super) struct Peer {
 impl Peer {
     /// Whether the remote write `record`, which is queued on a node other than this peer, must wait
     /// until this peer has sent any older samples of its series.
-    pub(super) fn must_record_wait_for_peer(&self, record: &RecordSummary) -> bool {
+    pub(super) fn blocks_sending_of_remote_write_record(&self, record: &RecordSummary) -> bool {
         let is_unknown =
             self.is_down || self.status.has_more && !self.window.extends_to_receive_time_of(record);
         !self.is_skipped && (is_unknown || self.window.has_older_unconfirmed_sample(record))
@@ -62,7 +64,7 @@ impl Peer {
 
     /// Returns a future that requests the peer's status, or `None` while the peer is being retried
     /// in the background.
-    pub(super) fn prepare_status_request(
+    pub(super) fn request_remote_write_queue_status(
         &mut self,
         peers: &Arc<dyn Peers>,
         node: NodeId,

@@ -16,13 +16,13 @@ use crate::cursor::Progress;
 use crate::journal::QueueEnd;
 use crate::segment::Position;
 
-/// How long remote write sends samples without waiting for a batch to fill, after a flush or a node
-/// that waits for these samples has requested it.
+/// How long remote write stops waiting for batches to fill up, after a flush was requested or
+/// another node reported that it is waiting for these samples.
 const URGENT_MODE_DURATION: Duration = Duration::from_secs(1);
 /// Samples count as a backlog once they have waited this much longer than `batch_send_deadline`.
 const BACKLOG_GRACE: Duration = Duration::from_secs(5);
-/// The number of series keys at which no further queue record is added to the status response for
-/// another node.
+/// The limit on the number of series listed in a remote write queue status response to another
+/// node. Once it is reached, no further queue record is added.
 const MAX_RESPONSE_KEYS: usize = 200_000;
 
 /// The part of the remote write queue that one endpoint has not yet confirmed.
@@ -41,7 +41,8 @@ pub(crate) struct UnconfirmedRecords {
 #[derive(Default)]
 struct State {
     window: Window,
-    /// The queue position up to which records have been added to `window`.
+    /// The position in the remote write queue up to which records have been read and added to the
+    /// unconfirmed ones in `window`.
     scanned_up_to: Position,
     confirmed_up_to: Position,
     /// The time at which a request last failed or the queue started, as a Unix timestamp in
@@ -66,8 +67,8 @@ impl UnconfirmedRecords {
         }
     }
 
-    /// Adds `records` to the window of unconfirmed records. `scanned` is the position up to which
-    /// the queue has been read.
+    /// Adds `records` to those that the remote write endpoint has not confirmed yet. `scanned` is
+    /// the position up to which the queue has been read.
     pub(crate) fn add_unconfirmed_records(
         &self,
         records: impl Iterator<Item = Arc<RecordSummary>>,
@@ -78,9 +79,10 @@ impl UnconfirmedRecords {
         state.scanned_up_to = scanned;
     }
 
-    /// Marks the records before `cursor` as confirmed, so that other nodes no longer wait for them.
-    /// The cursor must be on disk first; otherwise a restart would resend older samples after newer
-    /// ones from other nodes.
+    /// Marks the remote write queue's records before the position `cursor` as confirmed by the
+    /// endpoint, so that other nodes no longer wait for them. The position must be saved to disk
+    /// first; otherwise a restart would resend these samples after other nodes have sent newer
+    /// ones.
     pub(crate) fn confirm_queue_records_before(&self, cursor: Position) {
         let mut state = self.state.lock();
         state.window.remove_queue_records_before(cursor);
@@ -114,8 +116,8 @@ impl UnconfirmedRecords {
         state.window.records.front().is_some_and(|first| first.received_at < limit)
     }
 
-    /// Calls `read` with the window of unconfirmed records, and with whether the queue has more
-    /// records after that window.
+    /// Calls `read` with the remote write queue's unconfirmed records that have been read so far,
+    /// and with whether more records follow them.
     pub(super) fn with_unconfirmed_records_locked<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
         let end = self.end.borrow().position;
         let state = self.state.lock();

@@ -58,10 +58,11 @@ impl Window {
         record.keys.iter().any(|(key, timestamp)| first(key).is_some_and(|first| first < timestamp))
     }
 
-    /// Whether this window of unconfirmed records extends to the time at which `record` was
-    /// received, so that no earlier record is missing from it.
+    /// Whether these unconfirmed records of a remote write queue reach up to the time at which
+    /// `record` was received, so that no earlier record of the queue is missing from them.
     pub(super) fn extends_to_receive_time_of(&self, record: &RecordSummary) -> bool {
-        // Check both the first and the last record, because a clock can be set back.
+        // Check both the first and the last queue record, because the first can have the later
+        // receive time if the clock was set back.
         self.records
             .front()
             .into_iter()

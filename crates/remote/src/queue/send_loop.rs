@@ -17,12 +17,14 @@ use crate::segment::Position;
 
 /// How often the required number of shards is recomputed.
 const RESHARD_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of bytes of records to read ahead of the send position: about 100,000 samples.
+/// How many bytes of the on-disk remote write queue are read ahead of sending: about 100,000
+/// samples.
 const MAX_LOOKAHEAD_BYTES: usize = 1 << 20;
 /// The interval between status requests to other nodes while the queue keeps up, and the maximum
 /// backoff while it waits for them.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The initial backoff while the queue waits for other nodes.
+/// The initial backoff while the remote write queue waits for other nodes to send their older
+/// samples.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 /// Two durations that count from the stop signal: until no further records are sent, and until
 /// in-flight requests are abandoned. Abandoned requests are sent after the next start.
@@ -90,17 +92,17 @@ impl Queue {
                 .filter(|shard| shard.pending_request.is_some())
                 .map(|shard| shard.send_deadline)
                 .min();
-            let has_capacity = self.has_lookahead_capacity();
+            let has_capacity = self.has_space_in_read_ahead_buffer();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 _ = reshard.tick() => self.adjust_shard_count().await?,
-                () = wait_until(next_metadata_at) => {
+                () = sleep_until_optional_deadline(next_metadata_at) => {
                     next_metadata_at = Instant::now().checked_add(interval);
                     self.send_metadata().await?;
                 }
-                () = wait_until(next_batch_deadline) => self.flush_shards(Some(Instant::now())).await?,
-                () = wait_until(Some(next_release_at)), if !self.pending_records.is_empty() => {
+                () = sleep_until_optional_deadline(next_batch_deadline) => self.flush_shards(Some(Instant::now())).await?,
+                () = sleep_until_optional_deadline(Some(next_release_at)), if !self.pending_records.is_empty() => {
                     let is_behind = !has_capacity || self.scanned.1.is_none();
                     let count = self.move_sendable_records_into_requests().await?;
                     backoff = if count > 0 { Duration::ZERO } else { (backoff * 3 / 2).clamp(INITIAL_BACKOFF, PEER_POLL_INTERVAL) };
@@ -109,14 +111,14 @@ impl Queue {
                     // Read more of the remote write queue, because other nodes order their samples
                     // against it and may be waiting to learn about its later records.
                     if next_read_at.is_some_and(|due| due <= Instant::now()) {
-                        next_read_at = self.fill_record_lookahead().await;
+                        next_read_at = self.fill_read_ahead_buffer().await;
                     }
                 }
                 () = outstanding.urgency_signal.notified() => {
                     next_release_at = next_release_at.min(Instant::now() + backoff);
                     self.flush_shards(None).await?;
                 }
-                () = wait_until(next_read_at), if has_capacity => next_read_at = self.fill_record_lookahead().await,
+                () = sleep_until_optional_deadline(next_read_at), if has_capacity => next_read_at = self.fill_read_ahead_buffer().await,
                 changed = self.end.changed(), if next_read_at.is_none() => {
                     // If the task that appends to the queue has ended, keep sending the remaining
                     // records until the stop signal.
@@ -131,7 +133,7 @@ impl Queue {
     async fn drain_queue_on_shutdown(&mut self) -> Result<(), Stopped> {
         while !self.is_past_drain_deadline() {
             self.sender.outstanding.suspend_batching();
-            self.fill_record_lookahead().await;
+            self.fill_read_ahead_buffer().await;
             if self.pending_records.is_empty() {
                 break;
             }
@@ -146,18 +148,18 @@ impl Queue {
         self.order.as_ref().is_some_and(|order| !order.is_only_node())
     }
 
-    fn has_lookahead_capacity(&self) -> bool {
+    fn has_space_in_read_ahead_buffer(&self) -> bool {
         self.pending_bytes < MAX_LOOKAHEAD_BYTES
     }
 
-    /// Reads records until the lookahead is full or the queue ends. Returns when to read again, or
-    /// `None` to wait until the queue grows.
-    async fn fill_record_lookahead(&mut self) -> Option<Instant> {
+    /// Reads from the on-disk remote write queue until the read-ahead buffer is full or the queue
+    /// ends. Returns when to read again, or `None` to wait until the queue grows.
+    async fn fill_read_ahead_buffer(&mut self) -> Option<Instant> {
         let end = *self.end.borrow_and_update();
         self.scanned.1 = None;
 
         while self.scanned.0 < end.position {
-            if !self.has_lookahead_capacity() {
+            if !self.has_space_in_read_ahead_buffer() {
                 return Some(Instant::now());
             }
             let mut records = match self.read_next_queued_records(end.position).await {
@@ -239,7 +241,7 @@ impl Queue {
 }
 
 /// Completes at `time`, or never if it is `None`.
-async fn wait_until(time: Option<Instant>) {
+async fn sleep_until_optional_deadline(time: Option<Instant>) {
     match time {
         // Do not sleep for a time in the past, because the timer would round up to the next
         // millisecond.

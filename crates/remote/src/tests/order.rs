@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn assert_order_lost_counter(&self, node: usize, reason: &str, count: u64) {
+    fn assert_ordering_lost_metric_value(&self, node: usize, reason: &str, count: u64) {
         self.nodes[node].assert_metrics_contain_line(&format!(
             r#"isobar_remote_queue_order_lost_total{{remote_name="one",url="http://receiver/",reason="{reason}"}} {count}"#
         ));
@@ -97,7 +97,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_on_three_nodes_arrives_in_order_after_a_long_outage() {
+async fn remote_write_backlog_on_three_nodes_arrives_in_order_after_a_long_outage() {
     let cluster = Cluster::new().await;
     cluster.fill_queues_during_outage().await;
     tokio::time::sleep(Duration::from_secs(300)).await;
@@ -107,7 +107,7 @@ async fn backlog_on_three_nodes_arrives_in_order_after_a_long_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_larger_than_the_lookahead_arrives_in_order() {
+async fn remote_write_backlog_larger_than_the_read_ahead_buffer_arrives_in_order() {
     let cluster = Cluster::new().await;
     *cluster.endpoint.forced_status.lock() = Some(0);
     let names: Vec<String> = (0..10_000).map(|number| format!("m{number}")).collect();
@@ -128,7 +128,7 @@ async fn backlog_larger_than_the_lookahead_arrives_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn samples_of_a_target_that_moved_between_nodes_arrive_in_order() {
+async fn remote_write_samples_of_a_target_that_moved_between_nodes_arrive_in_order() {
     let cluster = Cluster::new().await;
     *cluster.endpoint.forced_status.lock() = Some(503);
     for offset in 0..90 {
@@ -145,12 +145,12 @@ async fn samples_of_a_target_that_moved_between_nodes_arrive_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queues_wait_for_older_samples_of_a_restarting_node() {
+async fn remote_write_queues_wait_for_older_samples_of_a_restarting_node() {
     let mut cluster = Cluster::new().await;
     cluster.fill_queues_during_outage().await;
     cluster.stop_node(1, Link::Down).await;
-    // The duration of the endpoint's outage does not count towards the timeout for waiting for a
-    // node that is down.
+    // The time during which the remote write endpoint is down does not count towards the timeout
+    // after which the queues stop waiting for a stopped node.
     tokio::time::sleep(Duration::from_secs(200)).await;
     *cluster.endpoint.forced_status.lock() = None;
     tokio::time::sleep(Duration::from_secs(40)).await;
@@ -160,7 +160,7 @@ async fn queues_wait_for_older_samples_of_a_restarting_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queues_stop_waiting_for_a_node_that_stays_down_or_cannot_connect() {
+async fn remote_write_queues_stop_waiting_for_a_node_that_stays_down_or_cannot_connect() {
     for link in [Some(Link::Down), Some(Link::Frozen), None] {
         let mut cluster = Cluster::new().await;
         cluster.fill_queues_during_outage().await;
@@ -179,12 +179,12 @@ async fn queues_stop_waiting_for_a_node_that_stays_down_or_cannot_connect() {
             cluster.endpoint.accepted_timestamps("a"),
             (0..60).filter(|offset| offset % 3 != 1).collect::<Vec<_>>()
         );
-        cluster.assert_order_lost_counter(2, "node_unavailable", 1);
+        cluster.assert_ordering_lost_metric_value(2, "node_unavailable", 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn queues_without_a_backlog_do_not_wait_for_unavailable_nodes() {
+async fn remote_write_queues_without_a_backlog_do_not_wait_for_unavailable_nodes() {
     for link in [Link::Down, Link::Frozen, Link::OldVersion] {
         let cluster = Cluster::new().await;
         cluster.stop_node(1, link).await;
@@ -193,12 +193,12 @@ async fn queues_without_a_backlog_do_not_wait_for_unavailable_nodes() {
         }
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..6).collect::<Vec<_>>());
-        cluster.assert_order_lost_counter(0, "node_unavailable", 0);
+        cluster.assert_ordering_lost_metric_value(0, "node_unavailable", 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_cycle_between_queues_is_broken() {
+async fn ordering_deadlock_between_remote_write_queues_is_broken() {
     let cluster = Cluster::new().await;
     cluster.fill_queues_during_outage().await;
     for (node, name, offset) in [(0, "x", 2), (1, "y", 2), (0, "y", 1), (1, "x", 1)] {
@@ -212,5 +212,5 @@ async fn a_wait_cycle_between_queues_is_broken() {
         (cluster.endpoint.accepted_timestamps("x"), cluster.endpoint.accepted_timestamps("y")),
         (vec![2, 1], vec![1, 2])
     );
-    cluster.assert_order_lost_counter(0, "conflict", 1);
+    cluster.assert_ordering_lost_metric_value(0, "conflict", 1);
 }

@@ -7,26 +7,27 @@ use storage::MetaWrite;
 
 use super::Context;
 use crate::config::DATA_FORMAT;
-use crate::meta::members::accepts_newest_format;
+use crate::meta::members::node_accepts_newest_data_format;
 use crate::raft::command::Command;
 
-/// The key of the data format in the meta state. Present from format 3 on.
+/// The key under which the meta group's key-value table stores the version of the on-disk data
+/// format. Present from version 3 on.
 const FORMAT_KEY: &[u8] = b"format";
 
 impl Context {
     /// Returns whether the cluster writes the newest format, according to the local meta state.
-    pub(crate) fn has_newest_format(&self) -> bool {
+    pub(crate) fn uses_newest_data_format(&self) -> bool {
         matches!(self.store.meta_table().get(FORMAT_KEY), Ok(Some(_)))
     }
 
     /// Returns the names of the members that do not accept the newest data format, and so keep the
     /// cluster on the previous one.
-    pub(crate) fn members_on_old_format(&self) -> Vec<String> {
+    pub(crate) fn members_on_old_data_format(&self) -> Vec<String> {
         let Some(cluster) = self.cluster.load_full() else { return Vec::new() };
         cluster
             .members
             .values()
-            .filter(|member| !accepts_newest_format(&member.node_config))
+            .filter(|member| !node_accepts_newest_data_format(&member.node_config))
             .map(|member| member.name.clone())
             .collect()
     }
@@ -34,11 +35,11 @@ impl Context {
     /// Commits the upgrade to the newest data format if this node leads the meta group and all
     /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
-    pub(crate) async fn upgrade_data_format_if_all_accept(&self) -> Result<(), Failure> {
+    pub(crate) async fn upgrade_data_format_if_all_members_support_it(&self) -> Result<(), Failure> {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
-        let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_format().is_empty();
-        if !self.has_newest_format() && self.meta_group()?.leader_term().is_some() && is_agreed() {
+        let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_data_format().is_empty();
+        if !self.uses_newest_data_format() && self.meta_group()?.leader_term().is_some() && is_agreed() {
             let writes = vec![MetaWrite::Put {
                 key: FORMAT_KEY.to_vec(),
                 value: DATA_FORMAT.to_string().into_bytes(),
@@ -51,7 +52,7 @@ impl Context {
             }
         }
 
-        if self.has_newest_format() {
+        if self.uses_newest_data_format() {
             self.data_dir.upgrade_format()?;
             self.store.enable_day_files();
         }

@@ -17,13 +17,13 @@ use topology::ShardMap;
 
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
-use crate::data_dir::{DataDir, random_id};
+use crate::data_dir::{DataDir, random_nonzero_id};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{
-    Candidate, Member, NodeFacts, published_node_config, retention_rules_fingerprint_setting,
+    Candidate, Member, NodeFacts, build_node_config_for_member_record, retention_rules_fingerprint_setting,
 };
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
@@ -127,7 +127,7 @@ impl Context {
         config.leader_wait = config.leader_wait.mul_f64(slowdown);
 
         let node = data_dir.identity().node;
-        let mut published_settings = published_node_config(&config, config.settings.clone());
+        let mut published_settings = build_node_config_for_member_record(&config, config.settings.clone());
         published_settings.extend(retention_rules_fingerprint_setting(&config.retention_rules));
         #[cfg(test)]
         let published_settings =
@@ -158,7 +158,7 @@ impl Context {
 
         Ok(Arc::new(Self {
             node,
-            incarnation: random_id(),
+            incarnation: random_nonzero_id(),
             local_node,
             identity,
             log: Arc::clone(&raft.log),
@@ -190,14 +190,14 @@ impl Context {
 
     /// Returns the fatal error of the WAL or the database, if any. Nothing can be stored then until
     /// the process restarts.
-    pub(crate) fn storage_failure(&self) -> Option<String> {
+    pub(crate) fn fatal_storage_error(&self) -> Option<String> {
         self.log.fatal_error().map(|error| error.to_string()).or_else(|| self.store.fatal_error())
     }
 
     /// Replaces `error` with the fatal storage error if there is one. That error is retryable,
     /// because another node, or this one after a restart, may serve the request.
     pub(crate) fn replace_with_fatal_storage_error(&self, error: Failure) -> Failure {
-        self.storage_failure().map_or(error, |reason| Failure::unavailable(reason, RETRY_AFTER))
+        self.fatal_storage_error().map_or(error, |reason| Failure::unavailable(reason, RETRY_AFTER))
     }
 
     /// Returns whether a replica is the leader, or has caught up with a leader that contacted it
@@ -206,7 +206,7 @@ impl Context {
     pub(crate) fn is_caught_up(&self, group: &Group) -> bool {
         let has_recent_contact = || {
             self.last_contact
-                .get(group.id.0)
+                .leader_contact_time_and_commit_index(group.id.0)
                 .is_some_and(|(at, _)| at.elapsed() < self.raft.timeouts.leaderless_after)
         };
         group.is_caught_up() && (group.leader_term().is_some() || has_recent_contact())
@@ -255,7 +255,7 @@ impl Context {
     /// directory, its incarnation and the expiry of its certificate.
     pub(crate) fn local_node_runtime_info(&self) -> NodeFacts {
         NodeFacts {
-            age: self.data_dir.age_and_copy_flag().age,
+            age: self.data_dir.logical_age_and_was_copied().age,
             incarnation: self.incarnation,
             certificate_until: self.peers.certificate_expiry().unwrap_or(0),
         }
@@ -402,7 +402,7 @@ impl Context {
     pub(crate) fn raft_group_for_shard_or_meta(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
         let found =
-            groups.values().find(|group| group.state_machine().snapshot_transfer_subject() == subject);
+            groups.values().find(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject);
         let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)
     }

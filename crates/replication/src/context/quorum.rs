@@ -50,8 +50,8 @@ impl Context {
                     let reason = format!(
                         "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond"
                     );
-                    // The retry delay exceeds the longest one for which a request is retried
-                    // internally, so the error reaches the client.
+                    // Set a retry delay that is too long for this node to retry the request itself,
+                    // so that the error reaches the client.
                     return Failure::unavailable(reason, RETRY_AFTER * 2);
                 }
                 Some(_) => failed_checks += 1,
@@ -78,7 +78,8 @@ impl Context {
                     .map(|ids| ids.iter().filter_map(node).collect())
                     .collect()
             }
-            // While replicas move, a node without a replica cannot determine the voters.
+            // This node has no replica of the shard, so it cannot determine the shard's Raft voters
+            // while one of its replicas is being moved.
             None if self.has_leaving_replica(shard) => Vec::new(),
             None => vec![self.replica_nodes(shard).into_iter().collect()],
         };

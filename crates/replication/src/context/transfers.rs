@@ -38,7 +38,7 @@ impl SnapshotTransfers {
         }
     }
 
-    /// Removes a transfer that has completed or was abandoned.
+    /// Stops tracking the progress of a snapshot transfer that has completed or was abandoned.
     pub(crate) fn record_transfer_end(&self, shard: ShardId) {
         self.0.lock().remove(&shard);
     }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remaining_time_is_estimated_from_the_average_rate() {
+    fn remaining_snapshot_transfer_time_is_estimated_from_the_average_rate() {
         let transfers = SnapshotTransfers::default();
         let second = Duration::from_secs;
         transfers.record_transfer_start(ShardId(1), 1000, second(10));

@@ -44,7 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How many consecutive checks must find a node unreachable before it loses its leases. Checks are
 /// counted rather than timed, so that a process that was frozen first hears from its peers.
 const UNREACHABLE_CHECKS: u32 = 4;
-/// How long a request may go without receiving any part of its response.
+/// How long a coordination request to another node may go without receiving any part of its
+/// response.
 const RPC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that withdraws from a lease waits for a quorum to commit the withdrawal.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,7 +83,7 @@ pub struct Participant {
     pub node: NodeId,
     /// Distinguishes this run of the node's process from other runs.
     pub incarnation: u64,
-    /// When this incarnation started, in ms since the Unix epoch.
+    /// When the node's current process started, in ms since the Unix epoch.
     pub since: i64,
 }
 
@@ -112,9 +113,11 @@ pub(crate) struct CoordinatorInner {
     handlers: RwLock<HashMap<&'static str, Arc<dyn Responder>>>,
     started_at_ms: Mutex<i64>,
     reconcile_now: Notify,
-    /// A counter that is incremented whenever the local meta state has changed.
+    /// A counter that is incremented whenever this node's replica of the meta Raft group's state
+    /// has changed.
     changes: watch::Sender<u64>,
-    /// The meta group's log index at which the lease subscribers were last notified.
+    /// The log index of the meta Raft group at which this node's subscribers were last notified of
+    /// the current lease holders.
     published_index: AtomicU64,
 }
 
@@ -185,8 +188,8 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
             else {
                 return;
             };
-            // Mark the current index as seen, so that any entry applied after the reconciliation
-            // below wakes this task.
+            // Mark the current applied log index as seen before reconciling the leases, so that any
+            // entry applied from now on wakes this task again.
             applied.borrow_and_update();
             if last_check.elapsed() >= CHECK_INTERVAL {
                 last_check = Instant::now();
@@ -310,7 +313,7 @@ impl Coordinator {
     }
 
     /// Offers to hold the lease `name`, which must be a single word. The returned channel contains
-    /// the lease while this node holds it. [`Coordinator::scan_prefix`] is certain to return
+    /// the lease while this node holds it. [`Coordinator::list_entries_with_key_prefix`] is certain to return
     /// everything that earlier holders wrote only after the lease has appeared in that channel.
     pub fn offer_to_hold_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
         let Ok(state) = self.upgrade_weak_handle() else { return watch::channel(None).1 };
@@ -363,7 +366,7 @@ impl Coordinator {
 
     /// Commits `writes` atomically if `lease` is still in force. They are durable on a quorum when
     /// this returns.
-    pub async fn write_with_lease(
+    pub async fn write_if_lease_is_held(
         &self,
         lease: &Lease,
         writes: Vec<CoordinationWrite>,
@@ -405,7 +408,7 @@ impl Coordinator {
 
     /// Returns the key-value pairs of the coordination store whose key begins with `prefix`, read
     /// from the local replica.
-    pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
+    pub fn list_entries_with_key_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
         let pairs = self
             .upgrade_weak_handle()?
             .context
@@ -425,14 +428,14 @@ impl Coordinator {
             .get(&prefixed_coordination_store_key(key))?)
     }
 
-    /// Watches a counter that is incremented whenever the result of [`Coordinator::scan_prefix`]
+    /// Watches a counter that is incremented whenever the result of [`Coordinator::list_entries_with_key_prefix`]
     /// may have changed.
     pub fn watch_coordination_store_changes(&self) -> watch::Receiver<u64> {
         self.upgrade_weak_handle().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
     /// Registers `handler` for the requests about `name` that this node receives.
-    pub fn register_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
+    pub fn register_peer_request_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
         if let Ok(state) = self.upgrade_weak_handle() {
             state.handlers.write().insert(name, handler);
         }
@@ -465,7 +468,7 @@ impl Coordinator {
     ) -> Result<Vec<u8>, Failure> {
         let state = self.upgrade_weak_handle()?;
         if node == state.context.node {
-            return dispatch_request(&state, name, request).await;
+            return dispatch_request_to_named_handler(&state, name, request).await;
         }
 
         let mut message = vec![REQUEST_TAG, name.len() as u8];
@@ -487,7 +490,7 @@ fn to_meta_table_write((key, value): CoordinationWrite) -> MetaWrite {
     }
 }
 
-async fn dispatch_request(
+async fn dispatch_request_to_named_handler(
     state: &CoordinatorInner,
     name: &str,
     request: Vec<u8>,
@@ -506,7 +509,7 @@ pub(crate) async fn handle_peer_request(
     let (&REQUEST_TAG, rest) = message.split_first()? else { return None };
     let (length, rest) = rest.split_first()?;
     let (name, request) = rest.split_at_checked(usize::from(*length))?;
-    Some(dispatch_request(state, std::str::from_utf8(name).ok()?, request.to_vec()).await)
+    Some(dispatch_request_to_named_handler(state, std::str::from_utf8(name).ok()?, request.to_vec()).await)
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ impl Coordinator {
     pub fn quorum_status(&self) -> Option<Quorum> {
         let state = self.upgrade_weak_handle().ok()?;
         let context = &state.context;
-        let Some(meta) = context.meta.load_full() else { return quorum_status_before_groups_start(context) };
+        let Some(meta) = context.meta.load_full() else { return quorum_status_before_raft_groups_start(context) };
         let cluster = context.cluster.load_full()?;
 
         let reachable = context.reachable_members();
@@ -40,7 +40,7 @@ impl Coordinator {
             nodes.filter(|peer| is_reachable(NodeId(peer.node))).count() * 2 > voters.len()
         });
 
-        let last_contact = context.last_contact.get(meta.id.0);
+        let last_contact = context.last_contact.leader_contact_time_and_commit_index(meta.id.0);
         let has_leader = meta.leader_term().is_some()
             || last_contact.is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
 
@@ -58,10 +58,10 @@ impl Coordinator {
     }
 }
 
-/// Returns the quorum status of a restarted node, which starts no group until other members have
-/// confirmed its data directory. The quorum counts as lost if most of the members that it remembers
-/// are unreachable. Any other delay is local and returns `None`.
-fn quorum_status_before_groups_start(context: &Context) -> Option<Quorum> {
+/// Returns the quorum status of a restarted node, which starts no Raft group until other members
+/// have confirmed that its data directory is not outdated. Reports a lost quorum if most of the
+/// members that it remembers are unreachable, and returns `None` otherwise.
+fn quorum_status_before_raft_groups_start(context: &Context) -> Option<Quorum> {
     let is_member = matches!(context.data_dir.identity().membership, MembershipState::Member { .. });
     let peers = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
     let (reachable, unreachable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = peers.partition(|node| {
@@ -74,8 +74,8 @@ fn quorum_status_before_groups_start(context: &Context) -> Option<Quorum> {
                 has_meta_quorum: false,
                 lost_shards: Vec::new(),
                 reachable,
-                // Report addresses, because the peers' names may be in the part of the meta log
-                // that is not applied yet.
+                // Report the unreachable peers by address, because their names may be in Raft log
+                // entries of the cluster metadata that this node has not applied yet.
                 unreachable: unreachable
                     .into_iter()
                     .filter_map(|node| Some(context.peers.peer_address(node)?.to_string()))

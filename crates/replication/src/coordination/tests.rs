@@ -3,15 +3,15 @@
 use super::state::{decode_live_nodes, encode_live_nodes};
 use super::*;
 use crate::cluster_test::{TIMEOUT, start_three_nodes, wait_until};
-use crate::node_test::{loopback_peering_config, replication_config_for_tests, run_async_test};
+use crate::node_test::{bind_loopback_peer_listener, replication_config_for_tests, run_async_test};
 use crate::{Replication, ReplicationConfig};
 
 const SENDER: &str = "sender";
 
-async fn open_node(config: &ReplicationConfig) -> Arc<Replication> {
+async fn start_loopback_replication_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
-    Replication::open(config.clone(), loopback_peering_config().await, clock, &mut registry).await.unwrap()
+    Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry).await.unwrap()
 }
 
 async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
@@ -20,7 +20,7 @@ async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
     lease.unwrap()
 }
 
-fn key_value_write(key: &str, value: &str) -> CoordinationWrite {
+fn build_coordination_store_write(key: &str, value: &str) -> CoordinationWrite {
     (key.into(), Some(value.into()))
 }
 
@@ -37,30 +37,30 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
     run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
         let config = replication_config_for_tests(dir.path());
-        let node = open_node(&config).await;
+        let node = start_loopback_replication_node(&config).await;
         let coordinator = node.coordinator();
         let first = wait_for_lease(&mut coordinator.offer_to_hold_lease(SENDER)).await;
 
         coordinator
-            .write_with_lease(
+            .write_if_lease_is_held(
                 &first,
-                vec![key_value_write("a/1", "x"), key_value_write("a/2", "y"), key_value_write("b", "z")],
+                vec![build_coordination_store_write("a/1", "x"), build_coordination_store_write("a/2", "y"), build_coordination_store_write("b", "z")],
             )
             .await
             .unwrap();
-        coordinator.write_with_lease(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
-        assert_eq!(coordinator.scan_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
+        coordinator.write_if_lease_is_held(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
+        assert_eq!(coordinator.list_entries_with_key_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
         assert!(
             coordinator
-                .compare_and_set(vec![key_value_write("b", "z")], vec![key_value_write("b", "w")])
+                .compare_and_set(vec![build_coordination_store_write("b", "z")], vec![build_coordination_store_write("b", "w")])
                 .await
                 .unwrap()
         );
         assert!(
             !coordinator
                 .compare_and_set(
-                    vec![key_value_write("b", "z"), ("c".into(), None)],
-                    vec![key_value_write("c", "w")]
+                    vec![build_coordination_store_write("b", "z"), ("c".into(), None)],
+                    vec![build_coordination_store_write("c", "w")]
                 )
                 .await
                 .unwrap()
@@ -68,13 +68,13 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
 
         node.shutdown().await.unwrap();
         drop(node);
-        let node = open_node(&config).await;
+        let node = start_loopback_replication_node(&config).await;
         let coordinator = node.coordinator();
         let second = wait_for_lease(&mut coordinator.offer_to_hold_lease(SENDER)).await;
         assert!(second.lease_handover_count() > first.lease_handover_count());
 
         assert_eq!(
-            coordinator.write_with_lease(&first, vec![key_value_write("a/1", "old")]).await,
+            coordinator.write_if_lease_is_held(&first, vec![build_coordination_store_write("a/1", "old")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
@@ -95,7 +95,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         let mut offers: Vec<_> =
             nodes.iter().map(|node| node.coordinator().offer_to_hold_lease(SENDER)).collect();
         for (index, node) in nodes.iter().enumerate() {
-            node.coordinator().register_handler(SENDER, Arc::new(Echo(index as u64)));
+            node.coordinator().register_peer_request_handler(SENDER, Arc::new(Echo(index as u64)));
         }
 
         let mut participants: Vec<_> =
@@ -116,7 +116,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
 
         nodes[index]
             .coordinator()
-            .write_with_lease(&lease, vec![key_value_write("k", "first")])
+            .write_if_lease_is_held(&lease, vec![build_coordination_store_write("k", "first")])
             .await
             .unwrap();
         for node in &nodes {
@@ -139,7 +139,7 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         assert!(new_lease.lease_handover_count() > lease.lease_handover_count());
         assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
         assert_eq!(
-            nodes[next].coordinator().write_with_lease(&lease, vec![key_value_write("k", "late")]).await,
+            nodes[next].coordinator().write_if_lease_is_held(&lease, vec![build_coordination_store_write("k", "late")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(participants[next].borrow().len(), 2);

@@ -201,7 +201,8 @@ mod tests {
             data_dir.quarantine_corrupt_directories().unwrap();
             assert!(!data_dir.database_dir().try_exists().unwrap());
             assert_eq!(read_moved_file(), "first");
-            // A new database in place of the corrupt one is not moved.
+            // A second quarantine does not move aside the new database that replaced the corrupt
+            // one.
             write_db_file("new");
             data_dir.quarantine_corrupt_directories().unwrap();
             assert!(data_dir.database_dir().try_exists().unwrap());

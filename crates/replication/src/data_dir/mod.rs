@@ -32,7 +32,7 @@ mod node_file;
 pub(crate) mod secret;
 
 use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};
-pub(crate) use node_file::{replace_file_durably, write_identity};
+pub(crate) use node_file::{replace_file_durably, write_identity_to_node_file};
 
 /// The cluster name if none is configured.
 const DEFAULT_CLUSTER_NAME: &str = "isobar";
@@ -133,7 +133,7 @@ impl DataDir {
                 "a restore into it is incomplete; run `isobar tsdb restore` again",
             ));
         }
-        if is_recovering(dir)? {
+        if has_recovery_marker_file(dir)? {
             let reason =
                 "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
             return Err(data_dir_rejected_error(dir, reason));
@@ -146,7 +146,7 @@ impl DataDir {
     pub(crate) fn wipe_and_open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
         let io_error = || ReplicationError::io(dir.display().to_string(), "empty");
         std::fs::create_dir_all(dir).map_err(io_error())?;
-        let lock = lock_dir(dir)?;
+        let lock = lock_data_dir(dir)?;
 
         for entry in std::fs::read_dir(dir).map_err(io_error())? {
             let entry = entry.map_err(io_error())?;
@@ -175,7 +175,7 @@ impl DataDir {
         std::fs::create_dir_all(dir).map_err(ReplicationError::io(dir_name(), "create"))?;
         reject_prometheus_dir(dir)?;
         restrict_to_owner(dir)?;
-        let lock = lock_dir(dir)?;
+        let lock = lock_data_dir(dir)?;
         delete_reserve_file_if_disk_full(dir)?;
 
         let (identity, history, format) = match read_node_file(dir)? {
@@ -197,7 +197,7 @@ impl DataDir {
                 let identity = Identity {
                     cluster_name: cluster_name.unwrap_or(DEFAULT_CLUSTER_NAME).to_owned(),
                     has_configured_name: cluster_name.is_some(),
-                    node: NodeId(random_id()),
+                    node: NodeId(random_nonzero_id()),
                     membership: MembershipState::Empty,
                 };
                 (identity, DataDirHistory::default(), OLD_FORMAT)
@@ -219,15 +219,16 @@ impl DataDir {
 
     /// Returns the data directory's logical age (a counter that grows while the node runs), and
     /// whether the directory was copied and may therefore be stale.
-    pub(crate) fn age_and_copy_flag(&self) -> DataDirHistory {
+    pub(crate) fn logical_age_and_was_copied(&self) -> DataDirHistory {
         self.node_file.lock().1
     }
 
     /// Durably records this node's membership state.
     pub(crate) fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
         self.update_node_file(|(identity, history, _)| {
-            // If the node had no cluster yet, stop treating its data directory as a possibly stale
-            // copy: it has acknowledged nothing that the copy could lack.
+            // A copied data directory is normally suspected of being stale. Clear that suspicion if
+            // the node belonged to no cluster yet, because it has then acknowledged no writes that
+            // the copy could lack.
             history.is_copy &= identity.membership != MembershipState::Empty;
             identity.membership = state;
         })
@@ -245,7 +246,7 @@ impl DataDir {
 
     /// Returns whether the directory is being recovered as a separate cluster.
     pub(crate) fn is_recovering(&self) -> Result<bool, ReplicationError> {
-        is_recovering(&self.dir)
+        has_recovery_marker_file(&self.dir)
     }
 
     /// Durably creates or removes the marker file which shows that the directory is being recovered
@@ -262,7 +263,7 @@ impl DataDir {
 
     /// Durably records in the NODE file the data directory's logical age, and whether it is a
     /// possibly stale copy.
-    pub(crate) fn set_age_and_copy_flag(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
+    pub(crate) fn set_logical_age_and_was_copied(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
         self.update_node_file(|contents| contents.1 = history)
     }
 
@@ -403,7 +404,7 @@ pub(crate) fn ensure_disk_reserve_file(dir: &Path, free: u64, is_small_disk: boo
     })
 }
 
-fn is_recovering(dir: &Path) -> Result<bool, ReplicationError> {
+fn has_recovery_marker_file(dir: &Path) -> Result<bool, ReplicationError> {
     let path = dir.join(RECOVERING);
     path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "check existence"))
 }
@@ -414,7 +415,7 @@ pub(crate) fn data_dir_rejected_error(dir: &Path, reason: impl Into<String>) -> 
 
 /// Returns a random nonzero id. The standard library's hash keys are seeded by the operating
 /// system.
-pub(crate) fn random_id() -> u64 {
+pub(crate) fn random_nonzero_id() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 
@@ -432,7 +433,7 @@ impl Drop for DirectoryLock {
     }
 }
 
-pub(crate) fn lock_dir(dir: &Path) -> Result<DirectoryLock, ReplicationError> {
+pub(crate) fn lock_data_dir(dir: &Path) -> Result<DirectoryLock, ReplicationError> {
     let path = dir.join("LOCK");
     let file_name = || path.display().to_string();
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
@@ -540,7 +541,7 @@ fn reconcile_cluster_name(
 mod tests {
     use super::*;
 
-    fn open_error_message(dir: &Path, name: Option<&str>) -> String {
+    fn open_data_dir_expecting_error(dir: &Path, name: Option<&str>) -> String {
         DataDir::open(dir, name).expect_err("the directory is rejected").to_string()
     }
 
@@ -554,7 +555,7 @@ mod tests {
         let named = DataDir::open(&dir, Some("eu")).unwrap().identity();
         assert_eq!((named.cluster_name.as_str(), named.node), ("eu", first.node));
         assert_eq!(DataDir::open(&dir, None).unwrap().identity().cluster_name, "eu");
-        assert!(open_error_message(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
+        assert!(open_data_dir_expecting_error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
     }
 
     #[test]
@@ -589,7 +590,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let copy = temp.path().join("b");
-        let history = |dir: &Path| DataDir::open(dir, None).unwrap().age_and_copy_flag();
+        let history = |dir: &Path| DataDir::open(dir, None).unwrap().logical_age_and_was_copied();
         assert_eq!(history(&dir), DataDirHistory { age: 1, is_copy: false });
         assert_eq!(history(&dir), DataDirHistory { age: 2, is_copy: false });
 
@@ -607,7 +608,7 @@ mod tests {
 
         DataDir::open(&copy, None)
             .unwrap()
-            .set_age_and_copy_flag(DataDirHistory { age: 9, is_copy: false })
+            .set_logical_age_and_was_copied(DataDirHistory { age: 9, is_copy: false })
             .unwrap();
         assert_eq!(history(&copy), DataDirHistory { age: 10, is_copy: false });
 
@@ -634,7 +635,7 @@ mod tests {
     fn data_dir_is_locked_while_open() {
         let temp = tempfile::tempdir().unwrap();
         let first = DataDir::open(temp.path(), None).unwrap();
-        assert!(open_error_message(temp.path(), None).contains("another process uses it"));
+        assert!(open_data_dir_expecting_error(temp.path(), None).contains("another process uses it"));
         drop(first);
         DataDir::open(temp.path(), None).unwrap();
     }
@@ -642,10 +643,10 @@ mod tests {
     #[test]
     fn inherited_file_descriptor_does_not_keep_the_lock() {
         let temp = tempfile::tempdir().unwrap();
-        let first = lock_dir(temp.path()).unwrap();
+        let first = lock_data_dir(temp.path()).unwrap();
         let _inherited = first.0.try_clone().unwrap();
         drop(first);
-        lock_dir(temp.path()).unwrap();
+        lock_data_dir(temp.path()).unwrap();
     }
 
     #[test]
@@ -654,7 +655,7 @@ mod tests {
         let block = temp.path().join("01HQ3X9T4ZC9W3K5D2S8M7N6P5");
         std::fs::create_dir(&block).unwrap();
         std::fs::write(block.join("meta.json"), "{}").unwrap();
-        let text = open_error_message(temp.path(), None);
+        let text = open_data_dir_expecting_error(temp.path(), None);
         assert!(
             text.contains("holds 1 Prometheus blocks") && text.contains("--storage.tsdb.path=OTHER"),
             "{text}"
@@ -673,7 +674,7 @@ mod tests {
             let mut bytes = text.clone().into_bytes();
             bytes[offset] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
-            let message = open_error_message(temp.path(), None);
+            let message = open_data_dir_expecting_error(temp.path(), None);
             assert!(
                 ["NODE file is corrupt", "newer binary", "first release"].iter().any(|t| message.contains(t)),
                 "byte {offset}: {message}"
@@ -681,11 +682,11 @@ mod tests {
         }
 
         std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 4")).unwrap();
-        assert!(open_error_message(temp.path(), None).contains("has format 4, this binary reads up to 3"));
+        assert!(open_data_dir_expecting_error(temp.path(), None).contains("has format 4, this binary reads up to 3"));
 
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(temp.path().join("log")).unwrap();
         std::fs::write(temp.path().join("log/x"), "").unwrap();
-        assert!(open_error_message(temp.path(), None).contains("no NODE file"));
+        assert!(open_data_dir_expecting_error(temp.path(), None).contains("no NODE file"));
     }
 }

@@ -25,7 +25,7 @@ fn fnv1a_checksum(text: &str) -> String {
 }
 
 /// Writes the NODE file of a directory that is not in use.
-pub(crate) fn write_identity(dir: &Path, identity: &Identity, format: u32) -> Result<(), ReplicationError> {
+pub(crate) fn write_identity_to_node_file(dir: &Path, identity: &Identity, format: u32) -> Result<(), ReplicationError> {
     write_node_file(dir, identity, DataDirHistory::default(), format)
 }
 
@@ -38,7 +38,7 @@ pub(super) fn write_node_file(
     let path = dir.join("NODE");
     let written = replace_file_durably_with(dir, &path, |file| {
         let created_ns = creation_time_ns(file)?;
-        Ok(encode_identity(identity, history, created_ns, format).into_bytes())
+        Ok(encode_node_identity_file(identity, history, created_ns, format).into_bytes())
     });
     written.map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
@@ -50,7 +50,7 @@ pub(super) fn creation_time_ns(file: &File) -> std::io::Result<u128> {
     Ok(created.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |age| age.as_nanos()))
 }
 
-fn encode_identity(identity: &Identity, history: DataDirHistory, created_ns: u128, format: u32) -> String {
+fn encode_node_identity_file(identity: &Identity, history: DataDirHistory, created_ns: u128, format: u32) -> String {
     let Identity { cluster_name, has_configured_name: name_chosen, node, membership: membership_state } =
         identity;
     let mut text = format!(
@@ -65,8 +65,8 @@ fn encode_identity(identity: &Identity, history: DataDirHistory, created_ns: u12
             text +=
                 &format!("standing forming\ncluster-id {cluster_id:016x}\ninitiator {:016x}\n", initiator.0);
             for (node, member) in founders {
-                // The lines of a member record contain no control characters, so tabs can separate
-                // them.
+                // Each founding member must fit on one line of the NODE file. Its encoded lines
+                // contain no control characters, so tabs can replace the newlines.
                 let record = String::from_utf8_lossy(&member.encode()).replace('\n', "\t");
                 text += &format!("founder {:016x} {record}\n", node.0);
             }
@@ -118,7 +118,7 @@ pub(super) fn read_node_file(
         Ok(created_ns) => created_ns,
     };
 
-    let identity = decode_identity(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
+    let identity = decode_node_identity_file(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
 
     // The NODE file's lines `born` (its creation time), `age` and `copied` are optional, because
     // earlier versions did not write them.
@@ -136,7 +136,7 @@ pub(super) fn read_node_file(
     )))
 }
 
-fn decode_identity(text: &str) -> Result<Identity, String> {
+fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
     let corrupt = || "its NODE file is corrupt; restore it from a backup".to_owned();
     let value = |key: &str| {
         text.lines()

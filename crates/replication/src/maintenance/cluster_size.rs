@@ -1,4 +1,5 @@
-//! Compares the data of all nodes with `retention-size`, before a new limit takes effect and before history is imported.
+//! Compares the disk usage of all nodes with the `retention-size` limit, before a new limit takes
+//! effect and before historical data is imported.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ const IMPORT_PERCENT: u64 = 90;
 /// How long an import budget, computed from the disk usage of all nodes, stays valid.
 const BUDGET_VALIDITY: Duration = Duration::from_secs(5);
 
-/// Returns whether the size limit in the cluster's settings deletes nothing that the current limit,
-/// `in_force`, keeps. Returns false if a node does not report its size.
+/// Returns whether the new retention size limit in the cluster's settings would delete no data that
+/// the limit still in effect, `in_force`, keeps. Returns false if a node does not report its size.
 pub(super) async fn new_size_limit_deletes_no_data(
     local: &LocalShards,
     cluster: &Cluster,
@@ -74,7 +75,7 @@ impl ImportBudget {
         }
 
         if bytes > self.bytes || context.clock.monotonic_time() >= self.valid_until {
-            let (available_bytes, node) = fullest_node(local, &cluster).await?;
+            let (available_bytes, node) = import_capacity_of_fullest_node(local, &cluster).await?;
             *self = Self {
                 bytes: available_bytes,
                 valid_until: context.clock.monotonic_time() + BUDGET_VALIDITY,
@@ -92,7 +93,7 @@ impl ImportBudget {
                     "importing more would take node {} above {IMPORT_PERCENT}% of retention-size={limit}, which deletes \
                      history ({} are left); raise the limit or add nodes, then resume the import",
                     cluster.display_name(node),
-                    size::format(available_bytes >> 10 << 10)
+                    size::format_byte_size(available_bytes >> 10 << 10)
                 );
                 context.metrics.retention.rejected_imports.inc();
                 tracing::warn!(%reason, "rejected an import request");
@@ -120,7 +121,7 @@ async fn mark_import_running_in_retention_state(context: &Context) -> Result<(),
 
 /// Returns the bytes available for imports on the fullest storage node, and that node. An
 /// unreachable node counts too, because it will catch up.
-async fn fullest_node(local: &LocalShards, cluster: &Cluster) -> Result<(u64, NodeId), Failure> {
+async fn import_capacity_of_fullest_node(local: &LocalShards, cluster: &Cluster) -> Result<(u64, NodeId), Failure> {
     let unknown =
         || Failure::unavailable("the sizes of some shards or disks are not known at the moment", RETRY_AFTER);
     let space = placement::collect_replica_layout(local, cluster).await.0.space.ok_or_else(unknown)?;

@@ -1,7 +1,8 @@
 //! Delays the effect of a smaller disk on a `retention-size` that is a percentage.
 //!
-//! Moving a data directory to a smaller disk lowers the limit without any change of a setting. Like any lower limit, that
-//! deletes only after `retention-delay`. The meta state keeps the size from which each node's limit is computed.
+//! Moving a data directory to a smaller disk lowers the size limit without any change of a setting.
+//! As with any lowered limit, data is deleted only after `retention-delay`. The cluster's meta
+//! state stores the disk size from which each node's limit is computed.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use model::Failure;
 use parking_lot::Mutex;
 use storage::MetaWrite;
 
-use super::retention::duration_ms;
+use super::retention::duration_to_saturating_ms;
 use crate::context::Context;
 use crate::meta::settings::SizeLimit;
 use crate::raft::command::Command;
@@ -31,7 +32,7 @@ pub(super) struct ShrunkDisk {
 
 impl ShrunkDisk {
     pub(super) fn ms_since_disk_shrank(&self, context: &Context) -> i64 {
-        duration_ms(context.clock.monotonic_time().saturating_sub(self.since))
+        duration_to_saturating_ms(context.clock.monotonic_time().saturating_sub(self.since))
     }
 }
 
@@ -68,8 +69,9 @@ impl DiskSize {
 
         if has_changed && bytes < previous_bytes {
             let cluster = context.cluster_state()?;
-            // Keep the previous disk size for now, because the byte count `used` excludes the
-            // replicas that are still starting or being transferred.
+            // While replicas are still starting or being transferred, `used` omits their bytes and
+            // cannot show whether the smaller disk would cause a deletion, so keep the previous
+            // disk size.
             if local.ready_shards().len() < cluster.replicas_on(context.node).len() {
                 return Ok(limit.to_bytes(previous_bytes));
             }

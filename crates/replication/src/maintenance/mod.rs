@@ -1,7 +1,9 @@
-//! Background maintenance: the disk guard, flushes and purges, retention, eviction and compaction.
+//! Background maintenance of storage: free disk space checks, flushes, WAL purges, retention,
+//! series eviction and compaction.
 //!
-//! The guard checks the file system once a second. One thread schedules and runs flushes once a second, a low-priority
-//! thread does background work in small steps, and a third seals tiles. On shutdown each stops at its next step.
+//! Free disk space is checked once a second. One thread schedules and runs flushes once a second, a
+//! low-priority thread does background work in small steps, and a third encodes the head's recent
+//! samples into storage pages. On shutdown each stops at its next step.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,8 +49,8 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// How long after the node's start no series is evicted as idle, which leaves time to correct a
 /// clock that is ahead. Series that have ended are evicted regardless.
 const IDLE_GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// The unflushed bytes per series, about fifty samples, above which a flush is worth the cost of
-/// writing the head's samples that are not in chunks yet.
+/// The average unflushed bytes per series (about fifty samples) above which a flush is worthwhile.
+/// A flush has the fixed cost of also writing the head's samples that are not in chunks yet.
 const FLUSH_BYTES_PER_SERIES: u64 = 200;
 /// The lower bound of the number of unflushed bytes that triggers a flush. A smaller flush is not
 /// worth the files that it creates.
@@ -152,7 +154,7 @@ fn run_chunk_sealing_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Han
         local
             .ready_shards()
             .into_iter()
-            .for_each(|(_, handle)| handle.shard.encode_head_pages_as_dedicated_thread());
+            .for_each(|(_, handle)| handle.shard.encode_head_samples_on_dedicated_thread());
         std::thread::park_timeout(CHECK_INTERVAL);
     }
 }
@@ -173,7 +175,7 @@ fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _run
         let entries_left = local.startup_progress().entries_left;
         context.metrics.replay_entries_left.set(i64::try_from(entries_left).unwrap_or(i64::MAX));
         crate::shard::status::update_cluster_metrics(local);
-        crate::shard::readiness::update_readiness(local);
+        crate::shard::readiness::update_replica_lag_and_readiness_metric(local);
 
         if stop.wait_for_stop(CHECK_INTERVAL) {
             return;
@@ -198,22 +200,23 @@ pub(crate) struct FlushScheduler {
 }
 
 impl FlushScheduler {
-    /// Flushes the groups that are due and purges the WAL. Returns early once `should_stop` is
-    /// true.
+    /// Flushes the state of the Raft groups that are due for a flush, and purges the WAL. Returns
+    /// early once `should_stop` is true.
     pub(crate) fn flush_due_groups(
         &mut self,
         context: &Context,
         runtime: &Handle,
         should_stop: &(dyn Fn() -> bool + Sync),
     ) {
-        if context.storage_failure().is_some() {
+        if context.fatal_storage_error().is_some() {
             // Flush nothing after a storage failure: entries that may be missing from the WAL must
             // not be flushed, and a failed database accepts no writes.
             return;
         }
 
         let now = context.clock.monotonic_time();
-        // Include the replicas that are not serving, so that they do not make the WAL grow.
+        // Also flush replicas that are not serving yet, because their unflushed entries would keep
+        // the WAL from being purged.
         let shards = context.running_shards();
         let mut due: Vec<(ShardId, Arc<Group>)> = Vec::new();
         let mut not_due: Vec<(u64, ShardId, Arc<Group>)> = Vec::new();
@@ -271,7 +274,7 @@ impl FlushScheduler {
             let keep = context.config.log_bytes / 2;
             pinning_groups = context
                 .log
-                .retained_segments_by_raft_group()
+                .segments_retained_per_raft_group()
                 .into_iter()
                 .filter(|h| h.retained_bytes > keep && !catching_up.contains(&h.group.0))
                 .map(|h| h.group.0)
@@ -285,7 +288,7 @@ impl FlushScheduler {
         }
 
         self.shards_dirty_since.retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
-        for_each_parallel(context, &due, |(_, group)| {
+        for_each_on_compaction_threads(context, &due, |(_, group)| {
             if !should_stop() {
                 flush_shard(context, group, pinning_groups.contains(&group.id.0), runtime);
             }
@@ -308,8 +311,9 @@ impl FlushScheduler {
             }
         }
 
-        // Also purge the logs of groups that were not flushed: a lagging member may have caught up
-        // since the last purge, or the WAL may have become too large.
+        // Also purge the Raft logs of groups that were not flushed now: a lagging follower may have
+        // caught up since the last purge, or the WAL may have become too large to keep entries for
+        // it.
         for group in context.groups.read().values() {
             spawn_raft_log_purge(group, pinning_groups.contains(&group.id.0), runtime);
         }
@@ -318,7 +322,7 @@ impl FlushScheduler {
 
 /// Runs `work` for each of the `items`, on up to `--storage.compaction-threads` threads with the
 /// caller's priority.
-fn for_each_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
+fn for_each_on_compaction_threads<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let run = || std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).for_each(&work);
     std::thread::scope(|scope| {
@@ -362,7 +366,7 @@ fn spawn_raft_log_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Ha
 /// A wall clock that ignores forward jumps: it advances monotonically from the lowest reading since
 /// the start.
 struct JumpResistantClock {
-    /// The lowest observed difference of wall clock and monotonic time, in ms.
+    /// The lowest value of wall-clock time minus monotonic time that has been observed, in ms.
     offset: i64,
 }
 
@@ -385,7 +389,7 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
 
     // A new cluster sets its retention floor immediately, because until then samples of any age are
     // accepted.
-    while !retention::has_retention_record(context) {
+    while !retention::has_stored_cluster_retention_state(context) {
         if stop.wait_for_stop(INITIAL_RETENTION_INTERVAL) {
             return;
         }
@@ -397,7 +401,7 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
     let mut last_cleanup = started;
     let mut delay = CHECK_INTERVAL;
     while !stop.wait_for_stop(delay) {
-        if context.storage_failure().is_some() {
+        if context.fatal_storage_error().is_some() {
             // Skip all background work after a storage failure, which lasts until the process
             // restarts.
             continue;
@@ -416,7 +420,7 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
             if last_eviction == started {
                 // If a day ended while the node was down, close its tiles (recent samples in the
                 // head) right away, instead of waiting for the first series eviction.
-                stop.block_on_until_stopped(runtime, retire_targets_without_series(local));
+                stop.block_on_until_stopped(runtime, remove_targets_without_series_from_head(local));
             }
         }
 
@@ -424,14 +428,14 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
             last_eviction = now;
             stop.block_on_until_stopped(
                 runtime,
-                evict_series(local, now_ms, now.saturating_sub(started) >= IDLE_GRACE_PERIOD),
+                evict_ended_and_idle_series_from_head(local, now_ms, now.saturating_sub(started) >= IDLE_GRACE_PERIOD),
             );
         }
 
         let has_more = AtomicBool::new(false);
-        for_each_parallel(context, &local.ready_shards(), |(_, handle)| {
+        for_each_on_compaction_threads(context, &local.ready_shards(), |(_, handle)| {
             if !stop.wait_for_stop(Duration::ZERO)
-                && retention::may_drop_expired_files(context, &handle.shard)
+                && retention::may_delete_shard_files_past_retention(context, &handle.shard)
             {
                 has_more.fetch_or(run_compaction_step(&handle.shard, is_cleanup_due), Ordering::Relaxed);
             }
@@ -456,8 +460,8 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
         .inspect_err(|error| tracing::error!(shard = id, %error, "background work failed; will retry"));
     let has_more = stepped.is_ok_and(|progress| progress.has_more);
 
-    // Remove deleted samples only once the compaction steps have rewritten the day files. The
-    // cleanup would otherwise rewrite them itself, without pausing between steps.
+    // Remove deleted samples only once compaction has no work left, because it rewrites the per-day
+    // files in small steps. The removal would otherwise rewrite them itself, without pausing.
     match (is_cleanup_due && !has_more).then(|| shard.purge_deleted_samples()) {
         Some(Ok(done)) if done.pages > 0 => tracing::info!(
             shard = id,
@@ -476,7 +480,7 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
 /// Evicts from the head the series that have ended at `now_ms`, and the idle series if `evict_idle`
 /// is set, by proposing small Raft log entries until no such series is left. Then retires the
 /// targets that have no series left.
-async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
+async fn evict_ended_and_idle_series_from_head(local: &LocalShards, now_ms: i64, evict_idle: bool) {
     let context = &local.context;
     let idle_before =
         if evict_idle { now_ms.saturating_sub(context.config.idle_series_ms) } else { i64::MIN };
@@ -509,15 +513,15 @@ async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
         }
     }
 
-    retire_targets_without_series(local).await;
+    remove_targets_without_series_from_head(local).await;
 }
 
 /// Proposes Raft log entries that retire the sources (one per target) that have no series left, and
 /// close the tiles (recent samples in the head) of days that have ended.
-async fn retire_targets_without_series(local: &LocalShards) {
+async fn remove_targets_without_series_from_head(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
-        if let Some(term) = handle.group.leader_term().filter(|_| context.has_newest_format()) {
+        if let Some(term) = handle.group.leader_term().filter(|_| context.uses_newest_data_format()) {
             let entry = handle.shard.build_retire_unused_targets_entry(EVICT_LIMIT, context.clock.now_ms());
             if !entry.is_empty()
                 && let Err(failure) = handle.propose_maintenance_entry(term, entry).await
@@ -528,11 +532,12 @@ async fn retire_targets_without_series(local: &LocalShards) {
     }
 }
 
-/// Runs the periodic retention and eviction immediately.
+/// Applies retention and evicts ended and idle series from the head immediately, instead of
+/// periodically.
 #[cfg(test)]
-pub(crate) async fn run_retention_and_eviction(local: &LocalShards) {
+pub(crate) async fn run_retention_and_series_eviction(local: &LocalShards) {
     retention::RetentionTracker::default().apply_retention(local).await;
-    evict_series(local, local.context.clock.now_ms(), true).await;
+    evict_ended_and_idle_series_from_head(local, local.context.clock.now_ms(), true).await;
 }
 
 #[cfg(test)]
@@ -574,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_signal_cancels_work_that_waits_for_stopped_groups() {
+    fn stop_signal_cancels_maintenance_work_that_would_wait_forever() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let stop = StopSignal::default();
         stop.block_on_until_stopped(runtime.handle(), async {

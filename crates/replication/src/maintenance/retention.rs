@@ -48,7 +48,7 @@ impl RetentionTracker {
     /// deletions.
     pub(super) async fn apply_retention(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
-        if let Err(failure) = local.context.upgrade_data_format_if_all_accept().await {
+        if let Err(failure) = local.context.upgrade_data_format_if_all_members_support_it().await {
             tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
         }
         if let Err(failure) = self.update_cluster_retention_state(local, &cluster).await {
@@ -79,7 +79,7 @@ impl RetentionTracker {
         let stored = context.store.meta_table().get(RETENTION_KEY)?;
         let mut clocks = cluster_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
-        let Some(time) = retention_state::time_reached_by_quorum(clocks, cluster.storage_members().count())
+        let Some(time) = retention_state::time_reached_by_quorum_of_clocks(clocks, cluster.storage_members().count())
         else {
             return Err(Failure::unavailable("too few members report their time", CLOCK_RPC_TIMEOUT));
         };
@@ -106,12 +106,13 @@ impl RetentionTracker {
         }
 
         let is_new = previous.is_none() && newest.is_none();
-        // The reference time from which retention is counted back must not decrease when old days
-        // are imported.
+        // Retention is counted back from a reference time that is capped at the newest day with
+        // data. Importing old days must not move that time below its previous value.
         let previous_now = previous.as_ref().map_or(i64::MIN, |previous| previous.now);
         let requested = RequestedRetention {
-            // Cap the time at the newest day with data, so that expiry stops when ingestion stops.
-            // Allow one extra day, because the newest samples may not be flushed yet.
+            // Cap the time from which retention is counted back at the newest day with data, so
+            // that samples stop expiring when ingestion stops. Allow one extra day, because the
+            // newest samples may not be flushed yet.
             now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS).max(previous_now))),
             retention,
             limit,
@@ -124,7 +125,7 @@ impl RetentionTracker {
         let mut elapsed = 0;
         let mut state = match (cached, &previous) {
             (Some((cached_record, mut state)), Some(_)) if Some(&cached_record) == stored.as_ref() => {
-                elapsed = duration_ms(now.saturating_sub(self.last_update));
+                elapsed = duration_to_saturating_ms(now.saturating_sub(self.last_update));
                 state.update_retention_time_and_settings(&requested, elapsed);
                 state
             }
@@ -132,7 +133,7 @@ impl RetentionTracker {
                 let mut state = previous.clone();
                 state.resume_from_stored_retention_state(
                     requested.now,
-                    duration_ms(PERSIST_INTERVAL) + JITTER_MS,
+                    duration_to_saturating_ms(PERSIST_INTERVAL) + JITTER_MS,
                 );
                 state.update_retention_time_and_settings(&requested, 0);
                 state
@@ -213,16 +214,16 @@ impl RetentionTracker {
 fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
     let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
-    (same * 2 > cluster.storage_members().count() && (rules.0.is_empty() || context.has_newest_format()))
+    (same * 2 > cluster.storage_members().count() && (rules.0.is_empty() || context.uses_newest_data_format()))
         .then_some(rules)
 }
 
-/// Moves the per-series retention floors of the shards that this node leads to match the retention
-/// rules.
+/// Updates the per-series retention cutoffs of the shards that this node leads, to match the
+/// retention rules.
 async fn update_series_retention_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
     let floors = state.per_series_retention_floors();
-    for (id, handle) in local.ready_shards().into_iter().filter(|_| context.has_newest_format()) {
+    for (id, handle) in local.ready_shards().into_iter().filter(|_| context.uses_newest_data_format()) {
         let Some(term) = handle.group.leader_term() else { continue };
         let moved = async {
             if handle.shard.would_lower_retention_floors(&floors) {
@@ -260,12 +261,12 @@ async fn delete_expired_samples(context: &Context, handle: &ShardHandle, term: u
     Ok(())
 }
 
-pub(crate) fn duration_ms(duration: Duration) -> i64 {
+pub(crate) fn duration_to_saturating_ms(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Returns whether this node's replica of the meta group stores the cluster's retention state.
-pub(super) fn has_retention_record(context: &Context) -> bool {
+pub(super) fn has_stored_cluster_retention_state(context: &Context) -> bool {
     load_retention_record(context).is_some()
 }
 
@@ -278,15 +279,16 @@ fn days_with_data(local: &LocalShards) -> Vec<i64> {
     days
 }
 
-/// Returns whether the shard's expired files may be deleted, which requires that its retention
-/// floor (the expiry cutoff) is not ahead of the cluster's retention state.
-pub(super) fn may_drop_expired_files(context: &Context, shard: &Shard) -> bool {
+/// Returns whether the shard's expired files may be deleted, which requires that the shard's
+/// retention cutoff is not later than the cluster-wide retention allows.
+pub(super) fn may_delete_shard_files_past_retention(context: &Context, shard: &Shard) -> bool {
     let floor = shard.retention_floor();
     floor == i64::MIN
         || load_retention_record(context).is_some_and(|(_, state)| !state.is_retention_floor_too_high(floor))
 }
 
-/// The cluster's retention floor and the time from which it was computed.
+/// The cluster's retention cutoff (`floor`), before which samples have expired, and the time from
+/// which it was computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionHorizon {
     /// Samples before this time are rejected, in ms; `i64::MIN` = no sample is too old.

@@ -17,14 +17,15 @@ pub(crate) fn load_retention_record(context: &Context) -> Option<(Vec<u8>, Reten
     let bytes = context.store.meta_table().get(RETENTION_KEY).ok()??;
     let mut state = RetentionState::decode(&bytes)?;
     let rules = state.rules.current_and_replaced_retention_rules().flat_map(|table| &table.0);
-    // A watermark that cannot be read is omitted, so its rule expires no samples early.
+    // Reads the time up to which a stream aggregation has processed its input. An unreadable one is
+    // omitted, so that its retention rule expires no input samples early.
     let read = |key: &str| {
         let bytes =
             context.store.meta_table().get(&prefixed_coordination_store_key(key.as_bytes())).ok()??;
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks = rules
-        .flat_map(|(selector, _)| retention_watermarks::aggregation_watermark_keys(selector))
+        .flat_map(|(selector, _)| retention_watermarks::keys_of_aggregations_that_delay_retention(selector))
         .filter_map(read)
         .collect();
     Some((bytes, state))
@@ -46,7 +47,7 @@ pub(super) async fn compare_and_swap_retention_record(
 
 /// Returns the meta write that suspends the size limit of a restored cluster, whose nodes may hold
 /// more data than the nodes for which the limit was set.
-pub(crate) fn build_size_limit_suspension_write(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
+pub(crate) fn build_write_suspending_size_based_retention(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
     let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {
         state.suspend_retention_size_limit();

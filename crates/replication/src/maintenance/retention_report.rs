@@ -116,8 +116,8 @@ pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
         .collect();
     notes.extend(retention_size_status_message(&cluster.settings, &state));
 
-    let outdated_nodes = context.members_on_old_format().join(", ");
-    if !context.has_newest_format() && !outdated_nodes.is_empty() {
+    let outdated_nodes = context.members_on_old_data_format().join(", ");
+    if !context.uses_newest_data_format() && !outdated_nodes.is_empty() {
         notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {outdated_nodes}"));
     }
     notes
@@ -149,7 +149,7 @@ fn pending_deletion_after_shorter_retention(
 ) -> Option<PendingDeletion> {
     let retention = Some(settings.retention_or_default())
         .filter(|retention| is_longer_retention(state.retention.value, *retention))?;
-    let extent = format_sample_volume_before_day(
+    let extent = describe_stored_samples_before_day(
         local,
         state,
         day_number(state.retention_floor_at(state.now, retention)),
@@ -219,11 +219,12 @@ fn pending_deletion_after_clock_jump(
     _: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    // Ignore wall clocks that are less than a day ahead, as after a short outage: that deletes only
-    // the day that is due to expire next.
+    // Report no pending deletion if the wall clock is less than a day ahead of the time that
+    // retention uses, as after a short outage: catching up deletes only the day that is due to
+    // expire next.
     let lead = Some(state.wall_time.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
     let shortest = *state.rules.distinct_retention_periods(state.retention.value).first()?;
-    let extent = format_sample_volume_before_day(
+    let extent = describe_stored_samples_before_day(
         local,
         state,
         day_number(state.retention_floor_at(state.wall_time, shortest)),
@@ -248,7 +249,7 @@ fn pending_deletion_after_retention_rule_change(
 ) -> Option<PendingDeletion> {
     let (shortest, waited) = state.rules.pending_retention_reduction(state.retention.value)?;
     let until = day_number(state.retention_floor_at(state.now, shortest));
-    let extent = format_sample_volume_before_day(local, state, until).filter(|_| {
+    let extent = describe_stored_samples_before_day(local, state, until).filter(|_| {
         !local.context.config.is_storage_node || retention_rule_change_may_delete_samples(local, state, until)
     })?;
     Some(PendingDeletion {
@@ -305,7 +306,7 @@ fn retention_rule_change_may_delete_samples(local: &LocalShards, state: &Retenti
 
 /// Describes this node's data before the day `until` for operators, such as `9 days of samples, …`.
 /// Returns `None` if it has no such data.
-fn format_sample_volume_before_day(
+fn describe_stored_samples_before_day(
     local: &LocalShards,
     state: &RetentionState,
     until: i64,
@@ -337,5 +338,5 @@ fn format_day_count(count: usize) -> String {
 
 /// Formats an estimated size in whole MiB.
 fn format_rounded_size(bytes: u64) -> String {
-    size::format((bytes >> 20).max(1) << 20)
+    size::format_byte_size((bytes >> 20).max(1) << 20)
 }

@@ -8,8 +8,8 @@ use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
 use super::retention_watermarks::{self, HeldRule, Watermarks};
 
-/// The current retention rules and the replaced ones that still apply. Times are in ms. A `default`
-/// retention of 0 means forever.
+/// The current retention rules, and the replaced ones that still apply until the retention delay is
+/// over. Times are in ms. In the methods, a `default` retention of 0 means forever.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RetentionRules {
     pub(super) current: SelectorTable,
@@ -32,7 +32,7 @@ pub fn new_minimum_retention_rule(mut selector: SeriesSelector, time: i64) -> (S
 
 /// Returns a selector for the series that both a retention rule and a minimum retention rule
 /// select, or `None` if they name different tenants.
-fn intersect_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
+fn intersect_retention_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
     if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
         return None;
     }
@@ -52,12 +52,12 @@ pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec
 
     let mut rows = Vec::new();
     for (selector, time) in plain.into_iter().chain([default]) {
-        // Minimum retentions are not applied to a rule for the inputs of an aggregation, because it
-        // already excludes the output series of recording rules.
-        if retention_watermarks::aggregation_watermark_keys(&selector).next().is_none() {
+        // A retention rule for the input series of an aggregation needs no exceptions for minimum
+        // retentions, because it already excludes the output series of recording rules.
+        if retention_watermarks::keys_of_aggregations_that_delay_retention(&selector).next().is_none() {
             let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
             rows.extend(longer.filter_map(|(minimum, minimum_time)| {
-                Some((intersect_selectors(&selector, minimum)?, *minimum_time))
+                Some((intersect_retention_selectors(&selector, minimum)?, *minimum_time))
             }));
         }
         rows.push((selector, time));
@@ -65,16 +65,16 @@ pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec
     rows
 }
 
-/// Returns the shortest retention that `new` may give a series that `old` keeps for longer, or
-/// `None` if it shortens nothing.
-fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
+/// Returns the shortest retention that the `new` retention rules may give a series that the `old`
+/// rules keep for longer, or `None` if no series' retention is shortened.
+fn shortest_retention_reduced_by_rule_change(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
     let old = expand_retention_rules(old, default);
     let new = expand_retention_rules(new, default);
     let contains =
         |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
-    // Whether a series can match rule `from` of the old table and rule `to` of the new one. The
-    // first matching rule applies, so it cannot if either selector comes earlier in the other
-    // table.
+    // Whether a series can be governed by retention rule `from` of the old list and by rule `to` of
+    // the new list. The first matching rule applies, so this is impossible if the selector of one
+    // rule precedes the other rule in that rule's list.
     let may_move = |from: usize, to: usize| {
         let tenants = old[from].0.tenant.as_ref().zip(new[to].0.tenant.as_ref());
         tenants.is_none_or(|(a, b)| a == b)
@@ -104,7 +104,7 @@ impl RetentionRules {
             self.replaced.push((std::mem::replace(&mut self.current, requested), 0));
         }
         self.replaced.retain(|(old, waited)| {
-            *waited < delay && shortest_reduced_retention(old, &self.current, default).is_some()
+            *waited < delay && shortest_retention_reduced_by_rule_change(old, &self.current, default).is_some()
         });
     }
 
@@ -114,7 +114,7 @@ impl RetentionRules {
         let shortest = self
             .replaced
             .iter()
-            .filter_map(|(old, _)| shortest_reduced_retention(old, &self.current, default))
+            .filter_map(|(old, _)| shortest_retention_reduced_by_rule_change(old, &self.current, default))
             .min()?;
         Some((shortest, self.replaced.first()?.1))
     }
@@ -135,8 +135,8 @@ impl RetentionRules {
         Vec::from_iter(rows.map(|(_, time)| time).collect::<BTreeSet<i64>>())
     }
 
-    /// Returns the oldest timestamp that each series keeps under the current and the replaced
-    /// retention rules. `floor` maps a retention period to that timestamp.
+    /// Returns the retention cutoff timestamp for each selector of the current and the replaced
+    /// retention rules. `floor` converts a retention period into its cutoff timestamp.
     pub(super) fn per_series_retention_cutoffs(
         &self,
         default: i64,
@@ -155,8 +155,10 @@ impl RetentionRules {
         )
     }
 
-    /// Returns the rule tables with the default retention appended and `watermarks` applied.
-    pub(super) fn retention_rules_with_watermarks(
+    /// Returns the current and the replaced retention rules, each list ending with the default
+    /// retention. Rules for the inputs of an aggregation are limited by `watermarks`, the times up
+    /// to which the aggregations have processed their input.
+    pub(super) fn rules_limited_by_aggregation_progress(
         &self,
         default: i64,
         watermarks: &Watermarks,
@@ -216,9 +218,9 @@ mod tests {
         SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
     }
 
-    /// Advances `rules` by `hours` while requesting the per-job retentions `days`, and returns for
-    /// how many days the jobs a, b and c keep their samples.
-    fn retained_days_after_rule_change(
+    /// Configures the per-job retention periods `days`, lets `hours` pass, and returns for how many
+    /// days the jobs a, b and c then keep their samples.
+    fn retained_days_after_retention_change(
         rules: &mut RetentionRules,
         days: &[(&str, i64)],
         hours: i64,
@@ -240,28 +242,28 @@ mod tests {
     }
 
     #[test]
-    fn longer_retentions_apply_at_once_and_shorter_ones_after_the_delay() {
+    fn longer_retentions_apply_at_once_and_shorter_ones_after_a_delay() {
         let mut rules = RetentionRules::default();
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
         assert_eq!(rules.pending_retention_reduction(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
         assert_eq!(
-            retained_days_after_rule_change(&mut rules, &[], 100),
+            retained_days_after_retention_change(&mut rules, &[], 100),
             [400, 15, 15],
             "removing a longer rule waits too"
         );
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[], 24), [15, 15, 15]);
         assert_eq!(rules, RetentionRules::default());
     }
 
     #[test]
-    fn each_rule_change_gets_the_full_delay_and_reverting_it_deletes_nothing() {
+    fn each_retention_rule_change_is_fully_delayed_and_reverting_it_deletes_nothing() {
         let mut rules = RetentionRules::default();
-        retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0);
-        retained_days_after_rule_change(&mut rules, &[("b", 2)], 23);
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
-        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0);
+        retained_days_after_retention_change(&mut rules, &[("b", 2)], 23);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
         assert_eq!(rules.pending_retention_reduction(DEFAULT), None);
     }
 
@@ -290,14 +292,14 @@ mod tests {
         assert_eq!(days(0, &tenant, "yes"), [400, 31, i64::MAX / DAY_MS]);
         assert_eq!(days(15, &tenant, "no"), [400, 2, 15]);
         assert_eq!(days(15, &TenantId::new("other").unwrap(), "yes"), [400, 2, 15]);
-        assert_eq!(shortest_reduced_retention(&plain, &requested, DEFAULT), None);
-        assert!(shortest_reduced_retention(&requested, &plain, DEFAULT).is_some());
+        assert_eq!(shortest_retention_reduced_by_rule_change(&plain, &requested, DEFAULT), None);
+        assert!(shortest_retention_reduced_by_rule_change(&requested, &plain, DEFAULT).is_some());
     }
 
     #[test]
-    fn only_a_change_that_can_shorten_a_retention_is_pending() {
+    fn only_rule_changes_that_can_shorten_a_retention_are_delayed() {
         let shortened = |old, new| {
-            shortest_reduced_retention(&retention_rules_by_job(old), &retention_rules_by_job(new), DEFAULT)
+            shortest_retention_reduced_by_rule_change(&retention_rules_by_job(old), &retention_rules_by_job(new), DEFAULT)
                 .map(|ms| ms / DAY_MS)
         };
         assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);

@@ -23,7 +23,8 @@ use crate::shard::day_digests::format_day;
 const VERSION: &str = "1";
 /// One day in ms.
 pub(super) const DAY_MS: i64 = 86_400_000;
-/// How long the wall clocks must have been ahead before the cluster's time follows them, in ms.
+/// How long the nodes' wall clocks must have stayed ahead after a forward jump before retention
+/// trusts them, in ms.
 pub(super) const CLOCK_JUMP_DELAY_MS: i64 = DAY_MS;
 /// How much the wall clocks may gain on monotonic time before that counts as a jump, in ms.
 pub(crate) const JITTER_MS: i64 = 60_000;
@@ -34,7 +35,7 @@ const RESUME_LIMIT_MS: i64 = 60_000;
 /// How long after an import an exceeded size limit is attributed to the import, in ms. The imported
 /// days are sealed long before that.
 const IMPORT_EFFECT_MS: i64 = DAY_MS;
-/// How often the time of a running import is written to the retention record, in ms.
+/// How often the time of a running import is updated in the persisted retention state, in ms.
 const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 
 /// The cluster's retention state, from which the timestamps before which samples expire are
@@ -43,8 +44,9 @@ const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 pub(crate) struct RetentionState {
     /// The agreed current time from which retention is counted back, in ms.
     pub(crate) now: i64,
-    /// The time according to the wall clocks, in ms. It is ahead of `now` while a forward jump
-    /// waits for its delay.
+    /// The time according to the nodes' wall clocks, in ms. After the clocks jump forward, it is
+    /// ahead of `now`, the time that retention uses, until the jump has lasted long enough to be
+    /// trusted.
     pub(crate) wall_time: i64,
     /// The monotonic time since the wall clocks last jumped forward, in ms; at most
     /// [`CLOCK_JUMP_DELAY_MS`].
@@ -55,24 +57,25 @@ pub(crate) struct RetentionState {
     pub(crate) limit: DelayedSetting<SizeLimit>,
     /// The size limit has deleted all samples before this time, in ms; 0 = none.
     pub(crate) size_cutoff: i64,
-    /// Maps a retention period to the time before which the size limit has deleted the samples of
-    /// all series whose retention is at most that period.
+    /// For each retention period: the time before which samples were deleted to meet the retention
+    /// size limit, in all series whose retention is at most that period.
     class_cutoffs: BTreeMap<i64, i64>,
-    /// When the size limit last deleted samples, ms; 0 = never.
+    /// When samples were last deleted to meet the retention size limit, in ms; 0 = never.
     pub(crate) last_size_deletion_at: i64,
-    /// The approximate time of the last import in ms; 0 = there was none, or an operator has
-    /// lowered the size limit since.
+    /// The approximate time of the last import of historical data, in ms; 0 if there was none, or
+    /// if an operator has lowered the retention size limit since.
     last_import_at: i64,
-    /// Whether the size limit is suspended until every node's data is within it. Set after a
-    /// restore, or after an import that exceeded the limit.
+    /// Whether the retention size limit is not enforced until every node's data is within it. Set
+    /// after a restore from a backup, or after an import that exceeded the limit.
     pub(crate) is_limit_suspended: bool,
     /// How long the data has been within the suspended size limit, in ms of monotonic time. Not
     /// persisted.
     within_limit_for: i64,
     /// The rules for series whose retention differs from the default.
     pub(crate) rules: RetentionRules,
-    /// How far each aggregation whose input series have retention rules has been computed. This
-    /// progress is persisted separately from the rest of the retention state.
+    /// The progress of each stream aggregation whose input series have retention rules: the time up
+    /// to which its inputs may expire. It is persisted separately from the rest of the retention
+    /// state.
     pub(super) watermarks: Watermarks,
 }
 
@@ -113,15 +116,17 @@ pub(crate) struct RequestedRetention {
     pub(crate) retention: i64,
     /// The requested limit on the size of each node's data.
     pub(crate) limit: SizeLimit,
-    /// Whether every node's data is within `limit`.
+    /// Whether the size of every node's data is within the retention size limit `limit`.
     pub(crate) is_within_limit: bool,
-    /// How long a change that deletes data is delayed, in ms.
+    /// How long a change of the retention settings that would delete data waits before it takes
+    /// effect, in ms.
     pub(crate) delay: i64,
 }
 
 impl RetentionState {
     /// Creates the first retention state of a cluster. `newest` is the time in ms up to which the
-    /// cluster has data, if any; that time has certainly been reached.
+    /// cluster has data, if any. The retention time starts no later than that, because the clocks
+    /// may be ahead.
     pub(crate) fn new(requested: &RequestedRetention, newest: Option<i64>) -> Self {
         let now = newest.map_or(requested.now, |newest| newest.min(requested.now));
         Self {
@@ -145,8 +150,9 @@ impl RetentionState {
         }
     }
 
-    /// Resumes from a record that another node or an earlier incarnation stored. This node has not
-    /// measured the time since then, so the wall clocks are trusted for at most `max_elapsed` ms.
+    /// Continues from a retention state that another node, or this node before a restart, has
+    /// stored. This node has not measured the time that has passed since, so it takes that from the
+    /// wall clocks, but at most `max_elapsed` ms.
     pub(crate) fn resume_from_stored_retention_state(&mut self, now: i64, max_elapsed: i64) {
         let passed = now.saturating_sub(self.wall_time).clamp(0, max_elapsed);
         self.wall_time += passed;
@@ -200,8 +206,8 @@ impl RetentionState {
             }
         }
         if self.limit.value != limit {
-            // The deletion cutoffs that were set for the old size limit do not apply to the new
-            // one.
+            // The retention size limit has changed, so forget the times up to which samples were
+            // deleted to meet the old limit.
             self.size_cutoff = 0;
             self.class_cutoffs.clear();
         }
@@ -230,13 +236,14 @@ impl RetentionState {
         self.rules.switch_to_requested_retention_rules(requested, self.retention.value, delay, elapsed);
         if self.rules.current_and_replaced_retention_rules().ne(before.current_and_replaced_retention_rules())
         {
-            // Forget up to which time the size limit deleted samples for each retention period:
-            // under the new rules, other series may have these periods.
+            // The retention rules have changed, so a retention period may now cover other series.
+            // Forget the times up to which each period's samples were deleted to meet the size
+            // limit.
             self.class_cutoffs.clear();
         }
     }
 
-    /// Suspends the size limit until every node's data is within it.
+    /// Stops enforcing the retention size limit until every node's data is within it.
     pub(super) fn suspend_retention_size_limit(&mut self) {
         self.limit = DelayedSetting::new(SizeLimit::None);
         self.is_limit_suspended = true;
@@ -255,8 +262,8 @@ impl RetentionState {
         self.last_import_at > 0 && self.now - self.last_import_at < IMPORT_EFFECT_MS
     }
 
-    /// Records that the size limit has deleted the days before `until`, for the series whose
-    /// retention is at most `class` ms.
+    /// Records that the days before `until` were deleted to meet the retention size limit, in the
+    /// series whose retention is at most `class` ms.
     pub(super) fn record_size_limit_deletion(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
         if self.rules.distinct_retention_periods(self.retention.value).last() == Some(&class) {
@@ -288,20 +295,20 @@ impl RetentionState {
     /// Returns the earliest timestamp that is retained at `now` for any series whose retention is
     /// `class` ms: the beginning of a day, or `i64::MIN`.
     pub(super) fn lowest_floor_for_retention_period(&self, now: i64, class: i64) -> i64 {
-        let tables = self.rules.retention_rules_with_watermarks(self.retention.value, &self.watermarks);
+        let tables = self.rules.rules_limited_by_aggregation_progress(self.retention.value, &self.watermarks);
         let rule_floors = tables
             .iter()
             .flatten()
             .filter(|rule| rule.retention_ms == class)
             .map(|rule| self.retention_floor_of_rule(now, rule));
         rule_floors.min().unwrap_or_else(|| {
-            self.raise_floor_to_size_limit_cutoffs(class, oldest_retained_day_start(now, class))
+            self.raise_retention_floor_to_size_limit_cutoff(class, oldest_retained_day_start(now, class))
         })
     }
 
-    /// Returns a copy of the retention state for a forecast, assuming that aggregations that are up
-    /// to date stay so for `days` more days.
-    pub(super) fn with_forecast_aggregation_progress(&self, days: i64) -> Self {
+    /// Returns a copy of the retention state for a forecast `days` days ahead. It assumes that the
+    /// stream aggregations that are up to date stay so, and their input samples keep expiring.
+    pub(super) fn with_aggregation_watermarks_advanced(&self, days: i64) -> Self {
         let mut later = self.clone();
         for watermark in
             later.watermarks.values_mut().filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
@@ -312,13 +319,13 @@ impl RetentionState {
     }
 
     fn retention_floor_of_rule(&self, now: i64, rule: &HeldRule) -> i64 {
-        self.raise_floor_to_size_limit_cutoffs(
+        self.raise_retention_floor_to_size_limit_cutoff(
             rule.retention_ms,
-            rule.retention_floor(|time| oldest_retained_day_start(now, time)),
+            rule.oldest_retained_timestamp(|time| oldest_retained_day_start(now, time)),
         )
     }
 
-    fn raise_floor_to_size_limit_cutoffs(&self, class: i64, floor: i64) -> i64 {
+    fn raise_retention_floor_to_size_limit_cutoff(&self, class: i64, floor: i64) -> i64 {
         self.class_cutoffs.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
     }
 
@@ -334,15 +341,15 @@ impl RetentionState {
         };
         SeriesFloors(
             self.rules
-                .retention_rules_with_watermarks(self.retention.value, &self.watermarks)
+                .rules_limited_by_aggregation_progress(self.retention.value, &self.watermarks)
                 .into_iter()
                 .map(floors)
                 .collect(),
         )
     }
 
-    /// Returns the floor in force, in ms: older samples are rejected, and whole days before it are
-    /// deleted. `i64::MIN` = all samples are kept.
+    /// Returns the current retention floor, in ms: older samples are rejected, and whole days
+    /// before it are deleted. `i64::MIN` means that all samples are kept.
     pub(crate) fn retention_floor(&self) -> i64 {
         self.retention_floor_at(self.now, self.rules.longest_retention(self.retention.value))
     }
@@ -473,7 +480,7 @@ pub(super) fn is_longer_retention(a: i64, b: i64) -> bool {
 
 /// Returns the time in ms that a quorum of `members` clocks has reached, or `None` if too few
 /// clocks are known.
-pub(crate) fn time_reached_by_quorum(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
+pub(crate) fn time_reached_by_quorum_of_clocks(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
     clocks.sort_unstable_by_key(|now| std::cmp::Reverse(*now));
     clocks.get(members / 2).copied()
 }
@@ -532,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_ahead_for_less_than_a_day_delete_nothing() {
+    fn retention_deletes_nothing_early_while_clocks_are_ahead_for_less_than_a_day() {
         let mut world = SimulatedCluster::new();
         world.run_with_clock_skew(DAY_MS - MINUTE, 40 * DAY_MS);
         assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
@@ -562,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn first_start_with_a_clock_ahead_rejects_nothing_once_it_is_corrected() {
+    fn retention_recovers_when_a_clock_that_was_ahead_at_first_start_is_corrected() {
         let mut world = SimulatedCluster::new();
         world.requested.now += 40 * DAY_MS;
         world.state = RetentionState::new(&world.requested, None);
@@ -570,8 +577,8 @@ mod tests {
         world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
 
-        // Repeat the first start with a clock that is ahead, now with existing data, as from a
-        // version without a retention record or from an old copy.
+        // Start again with a clock that is ahead, this time with existing samples but no stored
+        // retention state, as after an upgrade or a start from an old copy of the data.
         world.requested.now += 40 * DAY_MS;
         world.state = RetentionState::new(&world.requested, Some(world.now));
         world.run_with_clock_skew(DAY_MS, 40 * DAY_MS);
@@ -684,17 +691,17 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_of_three_is_ignored() {
-        assert_eq!(time_reached_by_quorum(vec![5], 1), Some(5));
-        assert_eq!(time_reached_by_quorum(vec![900, 5, 6], 3), Some(6));
-        assert_eq!(time_reached_by_quorum(vec![1, 5, 6], 3), Some(5));
-        assert_eq!(time_reached_by_quorum(vec![900, 5], 3), Some(5), "one node is unreachable");
-        assert_eq!(time_reached_by_quorum(vec![900], 3), None);
-        assert_eq!(time_reached_by_quorum(vec![900, 5], 2), Some(5));
+    fn cluster_retention_time_ignores_one_wrong_clock_of_three() {
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![5], 1), Some(5));
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5, 6], 3), Some(6));
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![1, 5, 6], 3), Some(5));
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5], 3), Some(5), "one node is unreachable");
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![900], 3), None);
+        assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5], 2), Some(5));
     }
 
     #[test]
-    fn a_suspended_size_limit_applies_only_once_the_data_fits() {
+    fn suspended_retention_size_limit_applies_again_only_once_the_data_fits() {
         let mut world = SimulatedCluster::new();
         world.requested.limit = SizeLimit::Bytes(1000);
         world.run_with_clock_skew(MINUTE, 0);
@@ -710,7 +717,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_size_limit_configured_after_a_restore_is_also_suspended() {
+    fn retention_size_limit_lowered_after_a_restore_is_not_enforced_while_exceeded() {
         let mut world = SimulatedCluster::new();
         world.state.suspend_retention_size_limit();
         world.state.update_retention_time_and_settings(&world.requested, 10_000);
@@ -722,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn import_stays_recent_for_a_day_or_until_the_size_limit_is_lowered() {
+    fn retention_remembers_an_import_for_a_day_or_until_the_size_limit_is_lowered() {
         let mut world = SimulatedCluster::new();
         assert!(world.state.record_last_import_time() && !world.state.record_last_import_time());
         world.run_with_clock_skew(DAY_MS - MINUTE, 0);

@@ -7,10 +7,11 @@ use model::watermark::Watermark;
 use model::{METRIC_NAME, MatchOp, Matcher};
 use storage::{SelectorTable, SeriesSelector};
 
-/// The watermarks of aggregations, by their key in the coordination store.
+/// For each stream aggregation, by its key in the coordination store, the time up to which it has
+/// processed its input.
 pub(super) type Watermarks = BTreeMap<String, Watermark>;
 
-pub(super) fn aggregation_watermark_keys(selector: &SeriesSelector) -> impl Iterator<Item = &str> {
+pub(super) fn keys_of_aggregations_that_delay_retention(selector: &SeriesSelector) -> impl Iterator<Item = &str> {
     selector.matchers.iter().filter_map(Watermark::watermark_key_from_matcher)
 }
 
@@ -37,7 +38,7 @@ pub(super) struct HeldRule {
 impl HeldRule {
     /// Returns the timestamp before which this retention rule expires samples. `floor` maps a
     /// retention in ms to its expiry cutoff.
-    pub(super) fn retention_floor(&self, floor: impl Fn(i64) -> i64) -> i64 {
+    pub(super) fn oldest_retained_timestamp(&self, floor: impl Fn(i64) -> i64) -> i64 {
         floor(self.retention_ms).min(self.held_from.max(floor(self.fallback_retention_ms)))
     }
 }
@@ -52,7 +53,7 @@ pub(super) fn limit_retention_rules_by_watermarks(
         let includes = |later: &SeriesSelector| {
             (later.tenant.is_none() || later.tenant == selector.tenant)
                 && later.matchers.iter().all(|matcher| selector.matchers.contains(matcher))
-                && aggregation_watermark_keys(later).next().is_none()
+                && keys_of_aggregations_that_delay_retention(later).next().is_none()
         };
         let fallback = table.0[position..].iter().find(|(later, _)| includes(later));
         let mut rule = HeldRule {
@@ -64,7 +65,7 @@ pub(super) fn limit_retention_rules_by_watermarks(
 
         let unknown = Watermark::default();
         for watermark in
-            aggregation_watermark_keys(selector).map(|key| watermarks.get(key).unwrap_or(&unknown))
+            keys_of_aggregations_that_delay_retention(selector).map(|key| watermarks.get(key).unwrap_or(&unknown))
         {
             rule.held_from = rule.held_from.min(watermark.until);
             let names = watermark.protected_names.iter();
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_samples_keep_the_default_retention_until_all_aggregations_processed_them() {
+    fn aggregation_inputs_keep_the_default_retention_until_all_aggregations_processed_them() {
         let shop = Matcher::equal("job", "shop");
         let waiting = [
             Some(shop),
@@ -100,7 +101,7 @@ mod tests {
             let watermarks = until.iter().map(|(key, until)| ((*key).to_owned(), stored(*until))).collect();
             let rules = limit_retention_rules_by_watermarks(&table, &watermarks).into_iter();
             let floors =
-                rules.map(|rule| (rule.selector.clone(), rule.retention_floor(|time| 100 - time))).collect();
+                rules.map(|rule| (rule.selector.clone(), rule.oldest_retained_timestamp(|time| 100 - time))).collect();
             let labels = Labels::from_pairs([(METRIC_NAME, name), ("job", "shop")]).unwrap();
             SeriesFloors(vec![SelectorTable(floors)])
                 .retention_floor_for_series(&TenantId::anonymous(), &labels)

@@ -31,7 +31,7 @@ const MIN_BYTES_PER_SECOND: u64 = 8 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScrubTarget {
     Day(ShardId, i64),
-    /// The data of a shard that is not partitioned by day.
+    /// The part of a shard's stored data that belongs to no particular day.
     State(ShardId),
     Log,
 }
@@ -68,7 +68,7 @@ fn list_data_to_scrub(local: &LocalShards) -> Vec<ScrubTarget> {
     shard_parts.chain([ScrubTarget::Log]).collect()
 }
 
-fn nonzero_millis(duration: Duration) -> i64 {
+fn duration_to_nonzero_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX).max(1)
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn describe_scrub_progress(local: &LocalShards) -> String {
         return String::new();
     }
 
-    let interval_ms = nonzero_millis(context.config.scrub_every);
+    let interval_ms = duration_to_nonzero_millis(context.config.scrub_every);
     let now = context.clock.now_ms();
     let parts = list_data_to_scrub(local);
     let done = parts
@@ -113,7 +113,7 @@ pub(crate) fn start_scrubbing(local: &Arc<LocalShards>) {
 
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(MAX_POLL_INTERVAL.min(interval / 20)).await;
-            let interval_ms = nonzero_millis(interval);
+            let interval_ms = duration_to_nonzero_millis(interval);
             let now = local.context.clock.now_ms();
             // Clamp the time of the last scrub check, because the clock may have been ahead, or the
             // node may have been down for more than a scrub interval.
@@ -151,7 +151,7 @@ impl ProgressFile {
 }
 
 /// Counts `bytes` as scrubbed, and sleeps long enough to keep to the read rate.
-async fn throttle_reads(context: &Context, bytes: u64) {
+async fn throttle_scrub_reads(context: &Context, bytes: u64) {
     context.metrics.scrubbed_bytes.inc_by(bytes);
     let required_rate = context.store.disk_bytes() * 2 / context.config.scrub_every.as_secs().max(1);
     tokio::time::sleep(Duration::from_secs_f64(
@@ -162,29 +162,29 @@ async fn throttle_reads(context: &Context, bytes: u64) {
 
 async fn scrub_shard_data_or_wal(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), Failure> {
     let (ScrubTarget::Day(id, _) | ScrubTarget::State(id)) = part else {
-        return scrub_wal_and_meta(local).await;
+        return scrub_wal_and_cluster_metadata(local).await;
     };
     // The replica may have been moved off this node since the data to scrub was listed.
     let Some(handle) = local.ready_replica(id) else { return Ok(()) };
     let context = &local.context;
     let shard = &handle.shard;
-    let ScrubTarget::Day(_, day) = part else { return verify_checksums(context, shard, None).await };
+    let ScrubTarget::Day(_, day) = part else { return verify_shard_checksums(context, shard, None).await };
 
-    verify_checksums(context, shard, Some(day)).await?;
+    verify_shard_checksums(context, shard, Some(day)).await?;
     if let Some(digest) = local.digests.get(shard, day).filter(|_| shard.is_fully_in_day_file(day)) {
-        // Reuse the cached digest: an unchanged day file with valid checksums still has the same
-        // samples.
+        // Reuse the cached digest of the day's samples: they are all in a file that is unchanged
+        // and has valid checksums.
         local.digests.set_day_digest(id, day, Some(digest));
     } else if shard.is_day_over(day) {
         let digest =
-            day_digests::compute_day_digest(context, shard, day, |bytes| throttle_reads(context, bytes))
+            day_digests::compute_day_digest(context, shard, day, |bytes| throttle_scrub_reads(context, bytes))
                 .await?;
         local.digests.set_day_digest(id, day, digest);
     }
     Ok(())
 }
 
-async fn verify_checksums(context: &Context, shard: &Arc<Shard>, day: Option<i64>) -> Result<(), Failure> {
+async fn verify_shard_checksums(context: &Context, shard: &Arc<Shard>, day: Option<i64>) -> Result<(), Failure> {
     let mut position = None;
     loop {
         let shard = Arc::clone(shard);
@@ -194,14 +194,14 @@ async fn verify_checksums(context: &Context, shard: &Arc<Shard>, day: Option<i64
             .run_blocking(move || shard.verify_checksums(day, position, STEP_BYTES))
             .await?
             .map_err(Failure::from)?;
-        throttle_reads(context, bytes).await;
+        throttle_scrub_reads(context, bytes).await;
         let Some(next) = next else { return Ok(()) };
         position = Some(next);
     }
 }
 
 /// Scrubs the data that all shards share: the WAL and the meta group's table.
-async fn scrub_wal_and_meta(local: &Arc<LocalShards>) -> Result<(), Failure> {
+async fn scrub_wal_and_cluster_metadata(local: &Arc<LocalShards>) -> Result<(), Failure> {
     let context = &local.context;
     let store = Arc::clone(&context.store);
     context.raft.pool.run_blocking(move || store.meta_table().scan_by_prefix(b"").map(drop)).await??;
@@ -234,7 +234,7 @@ async fn verify_raft_group_wal(
         let log = Arc::clone(&context.log);
         match context.raft.pool.run_blocking(move || log.verify_entries(group, index, STEP_BYTES)).await? {
             Ok((bytes, next)) => {
-                throttle_reads(context, bytes).await;
+                throttle_scrub_reads(context, bytes).await;
                 let Some(next) = next else { return Ok(Ok(())) };
                 index = next;
             }

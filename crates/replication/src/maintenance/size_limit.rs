@@ -1,6 +1,6 @@
-//! Enforces `retention-size`: measures this node's data, and records the deletion that `size_plan`
-//! selects. The retention record is shared, so one node above the limit causes a deletion in the
-//! whole cluster.
+//! Enforces `retention-size`: measures this node's data, and records in the cluster's retention
+//! state the deletion that the module `size_plan` selects. All nodes share that state, so one node
+//! above the limit causes a deletion in the whole cluster.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -59,8 +59,9 @@ impl SizeLimiter {
         status.days_until_full = usage.days_until_size_limit_exceeded(state, limit);
         let Some(cut) = usage.plan_next_size_limit_deletion(state, limit) else { return status };
 
-        // An import can exceed the limit because it checks only an estimate of its size: its days
-        // can grow when they are sealed, since each day file repeats the labels.
+        // An import can exceed `retention-size` because only an estimate of its size is checked
+        // beforehand: the data can grow when it is compacted into one file per day, since each file
+        // repeats the labels.
         let is_from_import = state.has_recent_import();
         let mut new = state.clone();
         if is_from_import {
@@ -69,8 +70,8 @@ impl SizeLimiter {
             new.record_size_limit_deletion(cut.class, cut.until);
         }
 
-        let used = size::format(used);
-        let limit = size::format(limit);
+        let used = size::format_byte_size(used);
+        let limit = size::format_byte_size(limit);
         match retention_record::compare_and_swap_retention_record(&local.context, Some(record), &new).await {
             Ok(true) if is_from_import => {
                 tracing::warn!(%used, %limit, "this node's data exceeds retention-size after an import; suspending the limit");

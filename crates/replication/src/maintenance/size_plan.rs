@@ -23,8 +23,8 @@ pub(super) struct DiskUsage {
     pub(super) other_bytes: u64,
 }
 
-/// A deletion by the size limit: of the days before `until`, for the series whose retention is at
-/// most `class` ms.
+/// A deletion that enforces the retention size limit. It removes the days before `until` from the
+/// series whose retention period is at most `class` ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SizeCut {
     pub(super) class: i64,
@@ -33,7 +33,7 @@ pub(super) struct SizeCut {
 
 /// Returns the bytes of `day` that have not expired, given the first retained day of each retention
 /// class.
-fn unexpired_bytes(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
+fn unexpired_bytes_of_day(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
     first_days.iter().zip(bytes).filter(|(first, _)| day >= **first).map(|(_, bytes)| bytes).sum()
 }
 
@@ -54,12 +54,13 @@ impl DiskUsage {
         limit: u64,
     ) -> Option<SizeCut> {
         let first_days = self.oldest_day_per_retention_class(state, state.now);
-        // The size of a retention class is only an estimate, so a partly expired day is counted
-        // only after it has been rewritten and its size is known.
+        // The disk usage per retention period within a day is only an estimate, so a day in which
+        // some series have expired is counted only after it has been rewritten and its size is
+        // known.
         let settled = || {
             let days = self.days.iter();
             days.filter(|(day, bytes)| {
-                unexpired_bytes(&first_days, **day, bytes) == bytes.iter().sum::<u64>()
+                unexpired_bytes_of_day(&first_days, **day, bytes) == bytes.iter().sum::<u64>()
             })
         };
         let mut used = self.other_bytes + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
@@ -88,12 +89,12 @@ impl DiskUsage {
         (1..=FORECAST_DAYS).find(|ahead| {
             // Disk usage peaks at the end of a day, just before the oldest stored day expires.
             let first_days = self.oldest_day_per_retention_class(
-                &state.with_forecast_aggregation_progress(*ahead),
+                &state.with_aggregation_watermarks_advanced(*ahead),
                 (today + ahead) * DAY_MS - 1,
             );
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
-            self.other_bytes + days.map(|(day, bytes)| unexpired_bytes(&first_days, day, bytes)).sum::<u64>()
+            self.other_bytes + days.map(|(day, bytes)| unexpired_bytes_of_day(&first_days, day, bytes)).sum::<u64>()
                 > limit
         })
     }
@@ -109,7 +110,7 @@ mod tests {
     const SHORT: i64 = 15 * DAY_MS;
     const LONG: i64 = 730 * DAY_MS;
 
-    fn state_with_long_retention_period() -> RetentionState {
+    fn retention_state_with_long_period() -> RetentionState {
         let now = TODAY * DAY_MS + 1000;
         let requested = RequestedRetention {
             now,
@@ -132,26 +133,26 @@ mod tests {
     fn oldest_days_of_the_shortest_retention_are_deleted_first() {
         let cut = |limit| {
             disk_usage_with_two_retention_periods(5)
-                .plan_next_size_limit_deletion(&state_with_long_retention_period(), limit)
+                .plan_next_size_limit_deletion(&retention_state_with_long_period(), limit)
         };
         assert_eq!(cut(610), None);
         assert_eq!(cut(609), Some(SizeCut { class: SHORT, until: TODAY - 3 }));
         assert_eq!(cut(0), Some(SizeCut { class: SHORT, until: TODAY }));
         assert_eq!(
             disk_usage_with_two_retention_periods(1)
-                .plan_next_size_limit_deletion(&state_with_long_retention_period(), 208),
+                .plan_next_size_limit_deletion(&retention_state_with_long_period(), 208),
             Some(SizeCut { class: LONG, until: TODAY - 97 })
         );
         assert_eq!(
             disk_usage_with_two_retention_periods(1)
-                .plan_next_size_limit_deletion(&state_with_long_retention_period(), 0),
+                .plan_next_size_limit_deletion(&retention_state_with_long_period(), 0),
             Some(SizeCut { class: LONG, until: TODAY })
         );
     }
 
     #[test]
-    fn expired_samples_still_on_disk_cause_no_second_deletion() {
-        let mut state = state_with_long_retention_period();
+    fn expired_samples_still_on_disk_cause_no_second_size_limit_deletion() {
+        let mut state = retention_state_with_long_period();
         state.record_size_limit_deletion(SHORT, TODAY - 3);
         assert_eq!(RetentionState::decode(&state.encode()).as_ref(), Some(&state));
         assert_eq!(disk_usage_with_two_retention_periods(5).plan_next_size_limit_deletion(&state, 510), None);
@@ -161,17 +162,17 @@ mod tests {
     fn disk_usage_forecast_accounts_for_growth_and_expiry() {
         assert_eq!(
             disk_usage_with_two_retention_periods(5)
-                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 900),
+                .days_until_size_limit_exceeded(&retention_state_with_long_period(), 900),
             Some(4)
         );
         assert_eq!(
             disk_usage_with_two_retention_periods(5)
-                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 1300),
+                .days_until_size_limit_exceeded(&retention_state_with_long_period(), 1300),
             None
         );
         assert_eq!(
             disk_usage_with_two_retention_periods(16)
-                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 1720),
+                .days_until_size_limit_exceeded(&retention_state_with_long_period(), 1720),
             None,
             "as much expires as arrives"
         );

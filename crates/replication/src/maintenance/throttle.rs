@@ -47,8 +47,8 @@ impl Throttle {
             self.throttled_rate = Some((current / 2).max(MIN_RATE));
         } else if let Some(allowed) = self.throttled_rate {
             let raised = allowed + (allowed / 10).max(MIN_RATE / 4);
-            // Stop throttling once the rate reaches the limit or, without a limit, once something
-            // else is the bottleneck.
+            // Stop throttling snapshot transfers once the allowed rate reaches the configured limit
+            // or, without a limit, once the transfers use only a small part of the allowed rate.
             let is_binding = if self.limit == 0 { sent > raised / 4 } else { raised < self.limit };
             self.throttled_rate = is_binding.then_some(raised);
         }
@@ -87,7 +87,7 @@ mod tests {
 
     /// Simulates a node whose writes take 5 ms, plus 10 ms for each MiB/s of transfers above 20.
     /// Returns the bytes sent and the latency of each second.
-    fn simulate_transfer(
+    fn simulate_throttled_snapshot_transfer(
         throttle: &mut Throttle,
         seconds: usize,
         has_writes: bool,
@@ -104,10 +104,10 @@ mod tests {
     }
 
     #[test]
-    fn rate_settles_where_writes_stay_fast() {
+    fn snapshot_transfer_rate_settles_where_write_latency_stays_low() {
         for limit in [64 * MIB, 0] {
             let mut throttle = Throttle::new(limit);
-            let history = simulate_transfer(&mut throttle, 120, true, 64 * MIB);
+            let history = simulate_throttled_snapshot_transfer(&mut throttle, 120, true, 64 * MIB);
             let settled = &history[20..];
             let mean = settled.iter().map(|(_, latency)| latency).sum::<f64>() / settled.len() as f64;
             let sent = settled.iter().map(|(sent, _)| sent).sum::<u64>() / settled.len() as u64;
@@ -115,7 +115,7 @@ mod tests {
             assert!(sent > 12 * MIB, "{sent} bytes a second are sent");
 
             // Without writes, the snapshot rate returns to the maximum.
-            let history = simulate_transfer(&mut throttle, 60, false, 64 * MIB);
+            let history = simulate_throttled_snapshot_transfer(&mut throttle, 60, false, 64 * MIB);
             assert_eq!(history.last().unwrap().0, 64 * MIB);
         }
     }

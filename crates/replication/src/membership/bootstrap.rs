@@ -12,7 +12,7 @@ use super::bootstrap_state::BootstrapStep;
 use super::{CHECK_INTERVAL, RPC_TIMEOUT};
 use crate::ReplicationError;
 use crate::context::COMMIT_RPC_TIMEOUT;
-use crate::data_dir::{BootstrapAgreement, MembershipState, random_id};
+use crate::data_dir::{BootstrapAgreement, MembershipState, random_nonzero_id};
 use crate::membership::Membership;
 use crate::membership::follow::start_meta_group;
 use crate::messages::{Phase, Request, Response};
@@ -26,12 +26,12 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
     loop {
         let changed = membership.state_changed.notified();
         let (rejections, errors) = membership.exchange_hellos().await;
-        membership.bootstrap.lock().expire_peers(membership.context.clock.monotonic_time());
+        membership.bootstrap.lock().remove_unresponsive_peers(membership.context.clock.monotonic_time());
         let step = membership.bootstrap.lock().next_bootstrap_step();
 
         // Stop if this node agreed to bootstrap a cluster while it was exchanging hello messages
-        // with peers: the members that it saw then already include it, and a join request would
-        // replace its own replicas.
+        // with peers. The cluster that those peers reported then already includes this node, and a
+        // request to join it would replace this node's own replicas.
         if membership.context.data_dir.identity().membership != MembershipState::Empty {
             return Ok(());
         }
@@ -49,7 +49,7 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             BootstrapStep::Initiate(founders) => {
                 let _guard = membership.state_lock.lock().await;
                 if membership.context.data_dir.identity().membership == MembershipState::Empty {
-                    let agreement = BootstrapAgreement { cluster_id: random_id(), initiator: membership.context.node, founders };
+                    let agreement = BootstrapAgreement { cluster_id: random_nonzero_id(), initiator: membership.context.node, founders };
                     membership.set_membership_state(MembershipState::Bootstrapping(agreement)).await?;
                 }
             }
@@ -83,8 +83,8 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
         {
             return Ok(());
         }
-        // The wait ends early when this node accepts another node's proposal to bootstrap a
-        // cluster.
+        // The wait for the next discovery attempt ends early when this node accepts another node's
+        // proposal to bootstrap a cluster.
         let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
     }
 }
@@ -101,8 +101,8 @@ pub(super) async fn bootstrap_cluster(
     let request = Request::Bootstrap(agreement.clone());
     let mut missing: BTreeSet<NodeId> = others.iter().map(|(node, _)| **node).collect();
 
-    // If the meta group was started before this node restarted, all founding nodes have already
-    // accepted the agreement.
+    // This node starts the meta group only after all founding nodes have accepted the bootstrap
+    // proposal. So if it did so before a restart, they need not be contacted again.
     let has_started =
         context.log.group_state(GroupId(agreement.founders[&context.node].meta_replica))?.vote.is_some();
     while !missing.is_empty() && !has_started {
@@ -190,7 +190,7 @@ pub(super) async fn bootstrap_cluster(
             tracing::info!(error = %failure, "the cluster is not bootstrapped yet");
         }
     }
-    wait_until_member(membership).await;
+    wait_until_node_is_cluster_member(membership).await;
     Ok(())
 }
 
@@ -272,7 +272,7 @@ pub(super) async fn wait_for_bootstrap(
     membership.set_membership_state(MembershipState::Empty).await
 }
 
-async fn wait_until_member(membership: &Arc<Membership>) {
+async fn wait_until_node_is_cluster_member(membership: &Arc<Membership>) {
     loop {
         let changed = membership.state_changed.notified();
         if matches!(membership.context.data_dir.identity().membership, MembershipState::Member { .. })

@@ -29,7 +29,7 @@ pub(crate) enum BootstrapStep {
     Join(Candidate),
 }
 
-/// The last hello of a peer, and when it was received.
+/// The last discovery message (hello) from a peer, and when it was received.
 #[derive(Clone, Debug)]
 struct SeenPeer {
     hello: Hello,
@@ -52,7 +52,7 @@ impl BootstrapState {
         Self { local_node, expected_nodes, has_join_list, seen: BTreeMap::new() }
     }
 
-    /// Records the hello with which a peer responded at `now`.
+    /// Records a peer's response to this node's discovery message (hello), received at `now`.
     pub(crate) fn record_peer_hello_response(&mut self, hello: Hello, now: Duration) {
         // Ignore stateless nodes that have no cluster yet: they cannot take part in a bootstrap,
         // and wait until there is a cluster.
@@ -64,7 +64,7 @@ impl BootstrapState {
     }
 
     /// Removes the peers that have not responded within [`SEEN_TTL`].
-    pub(crate) fn expire_peers(&mut self, now: Duration) {
+    pub(crate) fn remove_unresponsive_peers(&mut self, now: Duration) {
         self.seen.retain(|_, seen| now.saturating_sub(seen.received_at) < SEEN_TTL);
     }
 
@@ -74,7 +74,8 @@ impl BootstrapState {
         empty.map(|(node, _)| *node).chain([self.local_node.node]).collect()
     }
 
-    /// Returns the addresses of the peers that have responded to this node's hello recently.
+    /// Returns the addresses of the peers that have recently responded to this node's discovery
+    /// messages.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<String> {
         self.seen.values().map(|seen| seen.hello.from.address.clone()).collect()
     }
@@ -191,7 +192,7 @@ mod tests {
         }
     }
 
-    fn build_hello_message(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
+    fn build_bootstrap_hello_message(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
         let view = view.iter().copied().map(NodeId).collect();
         Hello {
             from: test_node_join_info(n),
@@ -205,7 +206,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(100);
 
     #[test]
-    fn bootstraps_alone_only_without_a_join_list() {
+    fn node_bootstraps_a_cluster_alone_only_without_join_addresses() {
         assert!(
             matches!(BootstrapState::new(test_node_join_info(1), 1, false).next_bootstrap_step(), BootstrapStep::Initiate(f) if f.len() == 1)
         );
@@ -222,42 +223,42 @@ mod tests {
     #[test]
     fn node_with_lowest_id_initiates_bootstrap_once_all_nodes_see_each_other() {
         let mut node1 = BootstrapState::new(test_node_join_info(1), 3, true);
-        node1.record_peer_hello_response(build_hello_message(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(_)));
-        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[2, 3]), NOW);
+        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[2, 3]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("does not see all"))
         );
-        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3)
         );
 
         let mut node2 = BootstrapState::new(test_node_join_info(2), 3, true);
-        node2.record_peer_hello_response(build_hello_message(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        node2.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node2.record_peer_hello_response(build_bootstrap_hello_message(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node2.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(
             matches!(node2.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("lowest ID"))
         );
 
-        node1.record_peer_hello_response(build_hello_message(4, Phase::Empty, 3, &[1, 4]), NOW);
+        node1.record_peer_hello_response(build_bootstrap_hello_message(4, Phase::Empty, 3, &[1, 4]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("4 empty nodes"))
         );
-        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
-        node1.expire_peers(NOW + Duration::from_secs(10));
+        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
+        node1.remove_unresponsive_peers(NOW + Duration::from_secs(10));
         assert_eq!(node1.nodes_without_cluster().len(), 1);
     }
 
     #[test]
     fn config_mismatch_blocks_bootstrap_and_an_existing_cluster_is_joined() {
         let mut node1 = BootstrapState::new(test_node_join_info(1), 2, true);
-        node1.record_peer_hello_response(build_hello_message(2, Phase::Empty, 3, &[1, 2]), NOW);
+        node1.record_peer_hello_response(build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("expects 3 nodes"))
         );
 
-        let mut twin = build_hello_message(2, Phase::Empty, 2, &[1, 2]);
+        let mut twin = build_bootstrap_hello_message(2, Phase::Empty, 2, &[1, 2]);
         twin.from.name = "n1".into();
         node1.record_peer_hello_response(twin, NOW);
         assert!(
@@ -265,7 +266,7 @@ mod tests {
         );
 
         node1
-            .record_peer_hello_response(build_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
+            .record_peer_hello_response(build_bootstrap_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
         assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_node_join_info(7)));
     }
 
@@ -297,7 +298,7 @@ mod tests {
             let mut agreed: BTreeMap<u64, BootstrapAgreement> = BTreeMap::new();
             for (at, (from, to)) in links.into_iter().enumerate() {
                 let view: Vec<u64> = nodes[from as usize].nodes_without_cluster().iter().map(|n| n.0).collect();
-                nodes[to as usize].record_peer_hello_response(build_hello_message(from, Phase::Empty, 3, &view), NOW);
+                nodes[to as usize].record_peer_hello_response(build_bootstrap_hello_message(from, Phase::Empty, 3, &view), NOW);
                 let initiator = order.get(at % order.len().max(1)).copied().unwrap_or(0);
                 let BootstrapStep::Initiate(founders) = nodes[initiator as usize].next_bootstrap_step() else { continue };
                 let proposed = BootstrapAgreement { cluster_id: at as u64 + 1, initiator: NodeId(initiator), founders };

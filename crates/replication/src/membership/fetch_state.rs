@@ -1,5 +1,5 @@
-//! Fetches snapshots for new replicas before they start, if this node still stores the state of the
-//! replicas that they replace.
+//! Fetches a Raft snapshot from a peer before a new replica starts, if this node's disk still holds
+//! the data of an earlier replica of the same Raft group.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ fn is_new_replica(context: &Context, replica: ReplicaId) -> bool {
     context.log.group_state(GroupId(replica.0)).is_ok_and(|state| state.last.is_none())
 }
 
-/// Fetches a snapshot for a new meta replica if this node still has the state of an older replica.
+/// Fetches a snapshot for this node's new replica of the meta group if the node's disk still holds
+/// the data of an earlier replica.
 pub(super) async fn fetch_meta_snapshot_if_needed(membership: &Arc<Membership>, replica: ReplicaId) {
     let context = &membership.context;
     if is_new_replica(context, replica)
@@ -53,8 +54,8 @@ pub(super) async fn fetch_shard_snapshot_if_needed(
     let store = Arc::clone(&context.store);
     let opened =
         context.raft.pool.run_blocking(move || store.get_or_open_shard(shard, replica).map(|_| ())).await;
-    // Fetch a snapshot if the stored state is corrupt too, because such state cannot belong to the
-    // new replica.
+    // Fetch a snapshot if the shard's data on disk belongs to an earlier replica, and also if it is
+    // corrupt: a replica that has never run cannot have written it.
     if let Ok(Err(StorageError::Open { .. } | StorageError::Corrupt { .. })) = opened {
         fetch_replica_snapshot_with_retry(
             membership,
@@ -69,7 +70,7 @@ pub(super) async fn fetch_shard_snapshot_if_needed(
 
 /// Fetches a snapshot of the shard from one of the `sources`, for the replica that will replace a
 /// corrupt one. Reuses the intact local day files.
-pub(super) async fn prefetch_shard_state(
+pub(super) async fn prefetch_snapshot_for_shard_repair(
     context: &Context,
     shard: ShardId,
     sources: Vec<NodeId>,
@@ -79,7 +80,7 @@ pub(super) async fn prefetch_shard_state(
 
     let mut reason = format!("no other replica of {name} is intact");
     for source in sources {
-        match catch_up::fetch_snapshot(context, Subject::Shard(shard), &name, &dir, source).await {
+        match catch_up::fetch_raft_snapshot_from_peer(context, Subject::Shard(shard), &name, &dir, source).await {
             Ok(_) => return Ok(()),
             Err(failure) => reason = format!("failed to fetch its replacement: {failure}"),
         }
@@ -142,7 +143,7 @@ async fn fetch_replica_snapshot_from_node(
     from: NodeId,
 ) -> Result<(), ReplicationError> {
     let group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
-    let fetched = catch_up::fetch_snapshot(
+    let fetched = catch_up::fetch_raft_snapshot_from_peer(
         context,
         subject,
         name,

@@ -76,7 +76,7 @@ impl Membership {
             && let Err(error) = self
                 .context
                 .data_dir
-                .record_known_peers(&repair::peer_addresses_and_data_redundancy(&cluster, self.context.node))
+                .record_known_peers(&repair::list_peers_and_whether_they_have_all_data(&cluster, self.context.node))
         {
             tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
@@ -97,7 +97,7 @@ impl Membership {
                 return Ok(());
             }
             _ => {
-                replica_removal::remove_departed_replicas(self);
+                replica_removal::delete_replicas_moved_off_this_node(self);
                 self.start_replicas(&cluster);
             }
         }
@@ -185,7 +185,7 @@ pub(super) async fn start_meta_group(
 
     let context = Arc::clone(&membership.context);
     let finish =
-        move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, ReplicaId(replica));
+        move || catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, ReplicaId(replica));
     let finished = membership.context.raft.pool.run_blocking(finish).await;
     finished.map_err(|error| ReplicationError::raft_group_error("meta group", error))??;
 

@@ -107,8 +107,8 @@ pub(crate) async fn respond_to_bootstrap_proposal(
     Ok(Response::Done)
 }
 
-/// Returns a rejection if the request is not from the node that it describes, or has strings that
-/// cannot be stored in a member record.
+/// Returns a rejection if the node described in a membership request is not the request's sender,
+/// or if its description has strings that cannot be stored in a member record.
 fn reject_invalid_node_identity(from: &PeerIdentity, candidate: &Candidate) -> Option<Response> {
     let is_valid = candidate.node == from.node && candidate.has_valid_fields();
     let reason = "a request in another node's name, or with control characters";
@@ -126,7 +126,7 @@ pub(crate) async fn handle_cluster_join_request(
     if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
     }
-    if context.has_newest_format() && !meta::members::accepts_newest_format(&candidate.node_config) {
+    if context.uses_newest_data_format() && !meta::members::node_accepts_newest_data_format(&candidate.node_config) {
         let format = crate::config::DATA_FORMAT;
         return Ok(Response::Rejected(format!(
             "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
@@ -142,8 +142,9 @@ pub(crate) async fn handle_cluster_join_request(
 
         let same_name = cluster.members.iter().find(|(_, member)| member.name == candidate.name);
         let command = match (cluster.members.get(&candidate.node), same_name) {
-            // The node has already joined since its last start, through this member or another, and
-            // has not voted or acknowledged entries yet, so repeat the join response.
+            // The node has already joined since its last start, through this member or another. It
+            // has not voted or acknowledged Raft entries yet, so it is safe to send it the same
+            // join response again.
             (Some(member), _) if member.facts.incarnation == facts.incarnation => {
                 let meta_replica = member.meta_replica;
                 let members = cluster.members.clone();
@@ -158,8 +159,9 @@ pub(crate) async fn handle_cluster_join_request(
                 Ok(Response::Incarnation(incarnation)) if incarnation != facts.incarnation => {
                     return Ok(Response::Rejected("the requesting node has restarted since".to_owned()));
                 }
-                // The node's data directory is a copy from before it joined, and lacks its later
-                // votes and acknowledged entries, so it gets new replicas.
+                // A known member asks to join again, so its data directory is a copy from before it
+                // joined. The copy lacks its later Raft votes and acknowledged entries, so the node
+                // gets new replicas.
                 Ok(_) => meta::reassign_replicas_to_node(&cluster, candidate.node, candidate, facts),
                 Err(_) => None,
             },
@@ -195,7 +197,8 @@ pub(crate) async fn handle_cluster_join_request(
         {
             tracing::info!(name = %candidate.name, address = %candidate.address, "a node is joining the cluster");
         }
-        // Wait briefly, because the local cluster state may lag slightly behind the commit.
+        // Wait briefly before checking the membership again, because this node may not have applied
+        // the committed change yet.
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
 
@@ -276,7 +279,7 @@ pub(crate) async fn assign_new_replicas_to_member(
             }
             Some(member) if member.meta_replica == meta_replica => {
                 if is_corrupt
-                    && let Some(reason) = repair::node_withdrawal_blocker(local, &cluster, from.node).await
+                    && let Some(reason) = repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node).await
                 {
                     return Ok(Response::Rejected(reason));
                 }

@@ -107,7 +107,8 @@ impl Membership {
         }
     }
 
-    /// Processes the hello with which the node at `address` responded.
+    /// Records the node addresses and the membership state from the handshake (`Hello`) with which
+    /// the node at `address` responded.
     pub(super) fn handle_hello_response(&self, hello: Hello, address: &str) {
         if hello.from.node == self.context.node {
             return;
@@ -136,8 +137,8 @@ impl Membership {
         }
 
         let Some(cluster) = self.context.cluster.load_full() else {
-            // A node that joined and stopped before it received the cluster state has no peers, and
-            // may need one to fetch that state.
+            // This node joined the cluster but stopped before it received the cluster state, so it
+            // knows no peers. Remember the sender as a peer from which it can fetch that state.
             if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().membership
                 && hello.phase == (Phase::Member { cluster_id })
             {

@@ -91,7 +91,8 @@ pub(crate) struct Membership {
     removal_reports: AtomicU32,
     /// Why all replicas of this node are being rebuilt, until the rebuild is complete.
     rebuild_reason: Mutex<Option<String>>,
-    /// How often this incarnation has rebuilt its replicas because of a stale data directory.
+    /// How often this node has rebuilt its replicas since it started, because its data directory
+    /// was an outdated copy.
     pub(crate) stale_rebuilds: AtomicU64,
     /// Whether the check for a stale data directory is skipped: a seeded bug that the simulation
     /// must find.
@@ -184,16 +185,17 @@ pub(crate) fn start_membership_task(membership: &Arc<Membership>) {
 
 async fn run_membership_state_machine(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    // An empty data directory needs no staleness check: all its state is created by this
-    // incarnation.
+    // An empty data directory cannot be an outdated copy and needs no such check: this process
+    // creates all its state.
     let mut is_latest = context.data_dir.identity().membership == MembershipState::Empty;
 
     loop {
         match context.data_dir.identity().membership {
             MembershipState::Empty => bootstrap::discover_cluster(membership).await?,
             MembershipState::Bootstrapping(agreement) if !is_latest => {
-                // Check that the data directory is current, because the other bootstrapping nodes
-                // may have created the cluster long ago.
+                // Check that the data directory is not an outdated copy from the time of the
+                // bootstrap, because the other founding nodes may have created the cluster long
+                // ago.
                 let meta_replica =
                     agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
                 stale_dir::verify_data_dir(membership, meta_replica, agreement.founders).await?;
@@ -249,9 +251,9 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
         let now = context.clock.monotonic_time();
         if now.saturating_sub(last_age_increment) >= AGE_INCREMENT_INTERVAL {
             last_age_increment = now;
-            let history = context.data_dir.age_and_copy_flag();
+            let history = context.data_dir.logical_age_and_was_copied();
             if let Err(error) =
-                context.data_dir.set_age_and_copy_flag(DataDirHistory { age: history.age + 1, ..history })
+                context.data_dir.set_logical_age_and_was_copied(DataDirHistory { age: history.age + 1, ..history })
             {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }
@@ -259,7 +261,7 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
 
         operator_notes::warn_of_certificate_expiry(context, &mut last_warning);
         if !membership.should_stop() {
-            replica_removal::remove_departed_replicas(membership);
+            replica_removal::delete_replicas_moved_off_this_node(membership);
         }
 
         let cluster = context.cluster.load_full();

@@ -73,7 +73,7 @@ pub(super) async fn require_disk_space_on_replacement_node(
     }
 
     let others = layout.space.unwrap_or_default();
-    let limit = placement::size_limit(context, cluster, disk)
+    let limit = placement::retention_size_limit_bytes(context, cluster, disk)
         .map(|limit| others.size_limit_for_replacement_node(limit));
     let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
     if space.has_space_for(needed) {
@@ -87,6 +87,6 @@ pub(super) async fn require_disk_space_on_replacement_node(
         "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
          within retention-size; enlarge the disk or raise retention-size",
         candidate.name,
-        size::format(needed.next_multiple_of(1 << 20))
+        size::format_byte_size(needed.next_multiple_of(1 << 20))
     ))
 }

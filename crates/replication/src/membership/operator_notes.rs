@@ -56,7 +56,7 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
             )
         }));
     }
-    notes.extend(placement_report::placement_warnings(&membership.local, &cluster));
+    notes.extend(placement_report::replica_placement_warnings(&membership.local, &cluster));
 
     let factor = cluster.settings.replication_factor();
     let nodes = cluster.nodes_eligible_for_replicas().len();

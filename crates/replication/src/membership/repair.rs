@@ -48,7 +48,7 @@ type Statuses = BTreeMap<NodeId, NodeStatus>;
 
 /// Returns the reason why the replica of `shard` on `node` cannot be removed from its group now, or
 /// `None` if it can. The other healthy replicas must be a quorum without it.
-fn replica_withdrawal_blocker(
+fn reason_replica_cannot_leave_raft_group(
     cluster: &Cluster,
     statuses: &Statuses,
     shard: ShardId,
@@ -86,7 +86,7 @@ fn replica_withdrawal_blocker(
 
 /// Returns the reason why the shard replicas of `node` and its meta group vote cannot all be
 /// removed now, or `None` if they can.
-pub(super) async fn node_withdrawal_blocker(
+pub(super) async fn reason_node_cannot_leave_its_raft_groups(
     local: &LocalShards,
     cluster: &Cluster,
     node: NodeId,
@@ -95,7 +95,7 @@ pub(super) async fn node_withdrawal_blocker(
     let replicas = cluster.replicas_on(node);
     let staying = replicas.iter().filter(|(.., placed)| !placed.leaving);
     if let Some(reason) =
-        staying.filter_map(|(shard, ..)| replica_withdrawal_blocker(cluster, &statuses, *shard, node)).next()
+        staying.filter_map(|(shard, ..)| reason_replica_cannot_leave_raft_group(cluster, &statuses, *shard, node)).next()
     {
         return Some(reason);
     }
@@ -107,7 +107,7 @@ pub(super) async fn node_withdrawal_blocker(
 
 /// Returns the addresses of the other storage nodes and whether they have all data of `node`, to be
 /// saved for its next start.
-pub(super) fn peer_addresses_and_data_redundancy(cluster: &Cluster, node: NodeId) -> KnownPeers {
+pub(super) fn list_peers_and_whether_they_have_all_data(cluster: &Cluster, node: NodeId) -> KnownPeers {
     let has_enough_replicas =
         |shard| cluster.non_leaving_replicas(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
     let others = cluster.storage_members().filter(|(other, _)| *other != node);
@@ -118,20 +118,21 @@ pub(super) fn peer_addresses_and_data_redundancy(cluster: &Cluster, node: NodeId
 }
 
 /// Starts the task that repairs detected corruption until the node stops.
-pub(crate) fn start_repair_task(membership: &Arc<Membership>) {
+pub(crate) fn start_corruption_repair_task(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
     membership.context.raft.data_runtime.clone().spawn(async move {
         while !membership.should_stop() {
             tokio::time::sleep(CORRUPTION_POLL_INTERVAL).await;
-            // Stop if a peer has reported this node's removal. Nodes that were declared lost may
-            // still form a quorum among themselves, and would not learn of their removal otherwise.
+            // Stop if a peer has reported that this node was removed from the cluster. Removed
+            // nodes may still form a Raft quorum among themselves, and would then never learn of
+            // their removal from the log.
             if let Some(reason) = membership.local.connectivity.removal.get() {
                 return membership.mark_node_removed_from_cluster(reason.clone());
             }
 
             let started = Instant::now();
             let repairs_before = membership.context.metrics.corruption_repairs.get();
-            repair_corruption(&membership).await;
+            repair_corrupt_local_replicas(&membership).await;
 
             let local = &membership.local;
             if local.context.metrics.corruption_repairs.get() == repairs_before
@@ -143,7 +144,7 @@ pub(crate) fn start_repair_task(membership: &Arc<Membership>) {
     });
 }
 
-async fn repair_corruption(membership: &Arc<Membership>) {
+async fn repair_corrupt_local_replicas(membership: &Arc<Membership>) {
     let context = &membership.context;
     let local = &membership.local;
     let Some(cluster) = context.cluster.load_full() else { return };
@@ -157,10 +158,10 @@ async fn repair_corruption(membership: &Arc<Membership>) {
     let corrupt_replicas = local.corrupt.list_corrupt_replicas();
     context.metrics.corrupt_replicas.set(i64::try_from(corrupt_replicas.len()).unwrap_or(i64::MAX));
     if let Some(reason) = context.store.first_corruption() {
-        return restart_without_database(local, &cluster, &reason).await;
+        return request_restart_discarding_corrupt_database(local, &cluster, &reason).await;
     }
 
-    if corrupt_replicas.is_empty() || context.storage_failure().is_some() {
+    if corrupt_replicas.is_empty() || context.fatal_storage_error().is_some() {
         return;
     }
     let statuses = local.request_all_node_statuses().await;
@@ -199,8 +200,8 @@ async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>)
                 tracing::warn!(reason = %file.reason, "replaced a corrupt day file with that of another replica");
                 context.metrics.corruption_repairs.inc();
             }
-            // If the day file cannot be fetched, the whole replica is rebuilt instead, and that
-            // repair reports what blocks it.
+            // Log a failed fetch of the day file only at debug level: the whole replica is then
+            // rebuilt instead, and that repair reports its own obstacles.
             Err(failure) => {
                 tracing::debug!(reason = %file.reason, error = %failure, "failed to fetch a day file")
             }
@@ -214,12 +215,12 @@ async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>)
 
 /// Requests a restart of the process without the corrupt database, once the other nodes have a
 /// quorum and all data without this node.
-async fn restart_without_database(local: &LocalShards, cluster: &Cluster, reason: &str) {
+async fn request_restart_discarding_corrupt_database(local: &LocalShards, cluster: &Cluster, reason: &str) {
     let context = &local.context;
     if context.restart_reason.borrow().is_some() {
         return;
     }
-    let blocker = match node_withdrawal_blocker(local, cluster, context.node).await {
+    let blocker = match reason_node_cannot_leave_its_raft_groups(local, cluster, context.node).await {
         Some(blocker) => Some(blocker),
         None => context
             .data_dir
@@ -233,8 +234,9 @@ async fn restart_without_database(local: &LocalShards, cluster: &Cluster, reason
     }
 }
 
-/// Treats a database whose cluster state is unreadable at startup like one that fails to open: it is set aside if other nodes
-/// have all its data.
+/// Requests a restart that moves the database aside, if the cluster state in it is corrupt at
+/// startup and other nodes have all its data. A database that fails to open is treated the same
+/// way.
 pub(super) fn restart_if_database_is_corrupt(context: &Context, error: &ReplicationError) {
     let Some(reason) =
         context.store.first_corruption().filter(|_| context.data_dir.can_rebuild_from_peers(error))
@@ -264,8 +266,8 @@ async fn replace_corrupt_replica(
     });
     let intact: BTreeMap<u64, NodeId> = intact.map(|(id, placed)| (id.0, placed.node)).collect();
 
-    // Transfer leadership first: new replicas are built from the leader, and this replica may have
-    // to wait for them.
+    // First transfer leadership away from the corrupt replica: new replicas are copied from the
+    // leader, and the corrupt one may have to wait for them before it can be removed.
     let group = context.groups.read().get(&replica.0).cloned();
     if let Some(group) = group
         && let Some(to) = group.choose_successor(|id| intact.contains_key(&id))
@@ -279,15 +281,15 @@ async fn replace_corrupt_replica(
     if cluster.non_leaving_replicas(shard).all(|(id, _)| id != replica) {
         return Err("it is leaving this node".to_owned());
     }
-    if let Some(reason) = replica_withdrawal_blocker(cluster, statuses, shard, context.node) {
+    if let Some(reason) = reason_replica_cannot_leave_raft_group(cluster, statuses, shard, context.node) {
         return Err(reason);
     }
-    fetch_state::prefetch_shard_state(context, shard, intact.into_values().collect()).await?;
+    fetch_state::prefetch_snapshot_for_shard_repair(context, shard, intact.into_values().collect()).await?;
 
     // Check again that the replica can be removed from its Raft group, because the snapshot
     // transfer may have taken hours.
     let cluster = context.cluster_state().map_err(|failure| failure.to_string())?;
-    if let Some(reason) = replica_withdrawal_blocker(
+    if let Some(reason) = reason_replica_cannot_leave_raft_group(
         &cluster,
         &membership.local.request_all_node_statuses().await,
         shard,
@@ -301,13 +303,13 @@ async fn replace_corrupt_replica(
         return Err("the cluster state has just changed".to_owned());
     }
 
-    // Wait until this node sees the new replica; before that, the corrupt one would be started
-    // again.
+    // Wait until this node's view of the cluster state shows the replacement; before that, the node
+    // would start the corrupt replica again.
     while !context.is_replica_removed(replica) && !membership.should_stop() {
         tokio::time::sleep(STATE_POLL_INTERVAL).await;
     }
-    // If the old replica is open, `remove_departed_replicas` closes and deletes it and then starts
-    // the new one.
+    // Start the new replica here only if the corrupt one is not open. Otherwise
+    // `remove_departed_replicas` closes and deletes it, and then starts the new one.
     if !context.store.list_open_replicas().contains(&(shard, replica)) {
         membership.replace_failed_replica(shard);
     }
@@ -315,8 +317,8 @@ async fn replace_corrupt_replica(
 }
 
 impl Membership {
-    /// Starts the shard's replica that the meta state assigns to this node, in place of one that
-    /// failed to start.
+    /// Starts the replica of `shard` that the cluster metadata now assigns to this node, in place
+    /// of one that failed to start.
     fn replace_failed_replica(self: &Arc<Self>, shard: ShardId) {
         {
             let mut shards = self.local.shards.write();
@@ -352,8 +354,8 @@ pub(super) fn detect_node_corruption(
         .map(|last| to_wal_log_id(&last));
     let mut state = context.log.group_state(group);
     if let (Err(LogError::Corrupt { .. }), Some(durable)) = (&state, durable) {
-        // The corrupt WAL entries may precede the last index whose effect is durably stored, in
-        // which case they can be purged.
+        // Purge the WAL up to the last entry whose effect is durable in the database, and retry: if
+        // the corrupt entries precede it, they are no longer needed.
         context.log.purge_blocking(group, durable)?;
         state = context.log.group_state(group);
     }
@@ -367,7 +369,8 @@ pub(super) fn detect_node_corruption(
     }
 }
 
-/// Requests new replicas for this node because of corruption, before any of the old ones starts.
+/// Requests new replicas from the cluster to replace all those of this node, whose data is corrupt.
+/// Runs at startup, before any of the old replicas starts.
 pub(super) async fn request_replacements_for_corrupt_replicas(
     membership: &Arc<Membership>,
     meta_replica: u64,
@@ -413,7 +416,7 @@ pub(super) async fn request_replacements_for_corrupt_replicas(
 }
 
 /// Deletes the corrupt data that was moved aside. Called once all local replicas are ready.
-pub(super) fn clean_up_corrupt_data(context: &Context) {
+pub(super) fn delete_quarantined_corrupt_data(context: &Context) {
     if context.stopping.load(Ordering::Relaxed) || !matches!(context.data_dir.corruption_reason(), Ok(None)) {
         return;
     }
@@ -427,11 +430,11 @@ mod tests {
     use model::seam::ReplicaView;
 
     use super::*;
-    use crate::meta::tests::test_cluster;
+    use crate::meta::tests::build_test_cluster_state;
 
     #[test]
-    fn replica_is_withdrawn_only_if_the_others_are_a_quorum() {
-        let cluster = test_cluster(3, 3);
+    fn corrupt_replica_leaves_its_raft_group_only_if_the_others_are_a_quorum() {
+        let cluster = build_test_cluster_state(3, 3);
         let node = NodeId(100);
         let shard = cluster.map.all_shards()[0];
         let healthy = |nodes: &[u64]| -> Statuses {
@@ -445,24 +448,24 @@ mod tests {
             placed.map(|(replica, placed)| (placed.node, status(replica))).collect()
         };
 
-        assert_eq!(replica_withdrawal_blocker(&cluster, &healthy(&[100, 200, 300]), shard, node), None);
+        assert_eq!(reason_replica_cannot_leave_raft_group(&cluster, &healthy(&[100, 200, 300]), shard, node), None);
         assert!(
-            replica_withdrawal_blocker(&cluster, &healthy(&[100, 200]), shard, node)
+            reason_replica_cannot_leave_raft_group(&cluster, &healthy(&[100, 200]), shard, node)
                 .unwrap()
                 .contains("1 of 2")
         );
         assert!(
-            peer_addresses_and_data_redundancy(&cluster, node).have_all_data
-                && peer_addresses_and_data_redundancy(&cluster, node).addresses.len() == 2
+            list_peers_and_whether_they_have_all_data(&cluster, node).have_all_data
+                && list_peers_and_whether_they_have_all_data(&cluster, node).addresses.len() == 2
         );
 
-        let unreplicated = test_cluster(3, 1);
+        let unreplicated = build_test_cluster_state(3, 1);
         let owner = unreplicated.replicas[&shard].values().next().unwrap().node;
         assert!(
-            replica_withdrawal_blocker(&unreplicated, &healthy(&[100, 200, 300]), shard, owner)
+            reason_replica_cannot_leave_raft_group(&unreplicated, &healthy(&[100, 200, 300]), shard, owner)
                 .unwrap()
                 .contains("no other replica")
         );
-        assert!(!peer_addresses_and_data_redundancy(&unreplicated, owner).have_all_data);
+        assert!(!list_peers_and_whether_they_have_all_data(&unreplicated, owner).have_all_data);
     }
 }

@@ -17,7 +17,7 @@ use crate::shard::state_comparison;
 
 /// Closes and deletes the replicas that have left this node, in the background, with at most one
 /// task per shard.
-pub(super) fn remove_departed_replicas(membership: &Arc<Membership>) {
+pub(super) fn delete_replicas_moved_off_this_node(membership: &Arc<Membership>) {
     let context = &membership.context;
     let Some(cluster) = context.cluster.load_full() else { return };
     let local_replicas = cluster.replicas_on(context.node);
@@ -26,8 +26,9 @@ pub(super) fn remove_departed_replicas(membership: &Arc<Membership>) {
         .all_shards()
         .into_iter()
         .filter(|shard| local_replicas.iter().all(|(id, ..)| id != shard));
-    // If a new replica of the shard replaces the removed one on this node, it takes over the stored
-    // data (see `fetch_state`), unless the removed one is still open.
+    // Consider stored data only of shards that are no longer placed on this node, because a new
+    // replica of the same shard takes over the data of the removed one (see `fetch_state`). A
+    // removed replica that is still open is always deleted.
     let stored = elsewhere.filter_map(|shard| Some((shard, context.store.local_replica_id(shard).ok()??)));
     let candidates: BTreeMap<ShardId, ReplicaId> =
         context.store.list_open_replicas().into_iter().chain(stored).collect();
@@ -104,7 +105,7 @@ async fn close_and_delete_replica(
         .quarantine
         .remove_quarantine_record(replica.0)
         .map_err(|error| Failure::internal(error.to_string()))?;
-    state_comparison::update_divergence_metrics(local);
+    state_comparison::update_diverged_replica_metrics(local);
     let label = ShardLabel { shard: shard.0 };
     context.metrics.lag.remove(&label);
     context.metrics.terms.remove(&label);

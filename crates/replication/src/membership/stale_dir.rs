@@ -63,8 +63,9 @@ impl LocalReplicas {
     ) -> Self {
         let mut local = Self {
             required_responses: match (stored, founders) {
-                // A node that has never seen the meta group's voters was admitted by at least one
-                // other member, so it needs one response.
+                // A node that has never seen the meta group's voters knows only that some other
+                // member admitted it. The check for a stale data directory then needs a response
+                // from one member.
                 (None, 0) if voters.is_empty() => 1,
                 (Some(_), _) | (None, 0) => voters.len() / 2,
                 (None, founders) => founders / 2,
@@ -152,7 +153,7 @@ impl LocalReplicas {
 /// Reads the latest cluster state and meta group voters from this node's disk, including unapplied
 /// log entries. After a crash the latest of both, even the very first state, may be only in the
 /// log, where it is unknown whether they were committed.
-fn read_latest_meta_state(
+fn read_latest_cluster_state_and_voters(
     context: &Context,
     meta_replica: u64,
 ) -> Result<(Option<Cluster>, BTreeSet<u64>), ReplicationError> {
@@ -173,9 +174,9 @@ fn read_latest_meta_state(
     Ok((meta::preview_cluster_state_after_commands(context.store.meta_table(), commands)?, voters))
 }
 
-/// Waits until the data directory is confirmed as current or has been assigned new replicas, so
-/// that this node's groups may start. Also returns if the node stops or is removed. `founders` are
-/// the members to query while there is no local cluster state.
+/// Waits until peers confirm that the data directory is not stale, or until its replicas have been
+/// replaced by new ones, so that this node's Raft groups may start. Also returns if the node stops
+/// or is removed. `founders` are the members to query while there is no local cluster state.
 pub(super) async fn verify_data_dir(
     membership: &Arc<Membership>,
     meta_replica: u64,
@@ -186,7 +187,7 @@ pub(super) async fn verify_data_dir(
         return Ok(());
     }
 
-    let (stored, voters) = read_latest_meta_state(&membership.context, meta_replica)?;
+    let (stored, voters) = read_latest_cluster_state_and_voters(&membership.context, meta_replica)?;
     let local = LocalReplicas::read_from_disk(
         &membership.context,
         stored.as_ref(),
@@ -194,11 +195,11 @@ pub(super) async fn verify_data_dir(
         founders.len(),
         meta_replica,
     );
-    let history = membership.context.data_dir.age_and_copy_flag();
+    let history = membership.context.data_dir.logical_age_and_was_copied();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
-    // A member restored from a backup has no address before its first start. It needs responses
-    // from all members: if the backup was restored twice, any one of them may be the only one with
-    // a record of that.
+    // A member has no address in the cluster state if it was just restored from a backup. It must
+    // then hear from all members before starting: if the same backup was restored and run before,
+    // possibly only one of them has a record of that.
     let is_newly_restored =
         members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
     let needs_all_responses = history.is_copy || is_newly_restored;
@@ -212,7 +213,7 @@ pub(super) async fn verify_data_dir(
     let mut meta_index = membership.context.store.meta_table().applied_index_and_raft_state().0.0;
     let mut records = BTreeMap::new();
     while !membership.should_stop() {
-        match fetch_peer_records(membership, &local, &members, &mut records).await {
+        match fetch_what_peers_know_of_this_node(membership, &local, &members, &mut records).await {
             Some(newest) if newest.applied_index >= meta_index => {
                 meta_index = newest.applied_index;
                 members = newest.members;
@@ -279,14 +280,14 @@ pub(super) async fn verify_data_dir(
             .await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.data_dir.set_age_and_copy_flag(DataDirHistory { is_copy: false, ..history })?;
+        membership.context.data_dir.set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history })?;
     }
     Ok(())
 }
 
 /// Asks the members that have not responded yet what they have recorded about this node, and adds
 /// the responses to `records`. Returns the response with the newest meta state.
-async fn fetch_peer_records(
+async fn fetch_what_peers_know_of_this_node(
     membership: &Membership,
     local: &LocalReplicas,
     members: &BTreeMap<NodeId, Member>,
@@ -348,10 +349,10 @@ async fn request_replacement_of_stale_replicas(
     evidence: String,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    let history = context.data_dir.age_and_copy_flag();
+    let history = context.data_dir.logical_age_and_was_copied();
     if local.is_sole_meta_voter {
         tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.data_dir.set_age_and_copy_flag(DataDirHistory { is_copy: false, ..history });
+        return context.data_dir.set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history });
     }
 
     tracing::error!(
@@ -363,12 +364,12 @@ async fn request_replacement_of_stale_replicas(
         Some(format!("the data directory of this node was stale: {evidence}"));
     membership.stale_rebuilds.fetch_add(1, Ordering::Relaxed);
 
-    // Raise the data directory's age counter above any value that a peer has seen, so that the next
-    // restored copy is detected too.
+    // Raise the data directory's age counter above any value that a peer has seen. Peers detect a
+    // stale directory by its lower counter, so this lets them detect the next restored copy too.
     let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
     context
         .data_dir
-        .set_age_and_copy_flag(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
+        .set_logical_age_and_was_copied(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
 
     let request = Request::Renew {
         candidate: context.local_node_join_info(),
@@ -384,9 +385,9 @@ async fn request_replacement_of_stale_replicas(
                     membership
                         .set_membership_state(MembershipState::Member { cluster_id, meta_replica })
                         .await?;
-                    return context.data_dir.set_age_and_copy_flag(DataDirHistory {
+                    return context.data_dir.set_logical_age_and_was_copied(DataDirHistory {
                         is_copy: false,
-                        ..context.data_dir.age_and_copy_flag()
+                        ..context.data_dir.logical_age_and_was_copied()
                     });
                 }
                 Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
@@ -422,10 +423,11 @@ pub(crate) fn respond_to_stale_data_dir_check(
         return Ok(removed);
     }
 
-    // Read the cluster state including unapplied log entries: the age counter that a peer has
-    // announced for its data directory is valid whether or not the entry was committed.
+    // Include unapplied log entries when reading the cluster state. Once a peer has announced an
+    // age counter for its data directory, a lower one proves that directory stale, whether or not
+    // the announcement was committed.
     let cluster = match context.data_dir.identity().meta_group_replica_id() {
-        Some(meta_replica) => read_latest_meta_state(context, meta_replica)?.0,
+        Some(meta_replica) => read_latest_cluster_state_and_voters(context, meta_replica)?.0,
         None => None,
     };
     let Some(cluster) = cluster else {
@@ -434,7 +436,7 @@ pub(crate) fn respond_to_stale_data_dir_check(
 
     let replica_record = |replica: &u64| {
         let mut record = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
-        let Some(local_replica) = sibling_replica_on(&cluster, context.node, ReplicaId(*replica)) else {
+        let Some(local_replica) = find_replica_of_same_group_on_node(&cluster, context.node, ReplicaId(*replica)) else {
             return record;
         };
         let vote = context.log.group_state(GroupId(local_replica.0)).ok().and_then(|state| state.vote);
@@ -452,14 +454,14 @@ pub(crate) fn respond_to_stale_data_dir_check(
     Ok(Response::PeerRecord(PeerRecord {
         applied_index: context.store.meta_table().applied_index_and_raft_state().0.0,
         age: cluster.members.get(&from).map_or(0, |member| member.facts.age),
-        is_possibly_stale: context.data_dir.age_and_copy_flag().is_copy,
+        is_possibly_stale: context.data_dir.logical_age_and_was_copied().is_copy,
         members: cluster.members.clone(),
         replicas: replicas.iter().map(replica_record).collect(),
     }))
 }
 
 /// Returns the replica on `node` that belongs to the same group as `replica`.
-fn sibling_replica_on(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
+fn find_replica_of_same_group_on_node(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
     if cluster.members.values().any(|member| member.meta_replica == replica.0) {
         return cluster.members.get(&node).map(|member| ReplicaId(member.meta_replica));
     }
@@ -489,7 +491,7 @@ pub(super) fn delete_data_of_removed_replicas(membership: &Membership, cluster: 
         }
     }
 
-    super::repair::clean_up_corrupt_data(context);
+    super::repair::delete_quarantined_corrupt_data(context);
     if membership.rebuild_reason.lock().take().is_some() {
         tracing::info!("rebuilding the replicas of this node");
     }
@@ -499,7 +501,7 @@ pub(super) fn delete_data_of_removed_replicas(membership: &Membership, cluster: 
 mod tests {
     use super::*;
 
-    fn local_replicas_fixture() -> LocalReplicas {
+    fn example_local_replica_log_positions() -> LocalReplicas {
         let replicas = BTreeMap::from([(7, (100, 3)), (8, (50, 2)), (9, (10, 1))]);
         LocalReplicas {
             replicas,
@@ -509,7 +511,7 @@ mod tests {
         }
     }
 
-    fn peer_record_fixture(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
+    fn example_peer_view_of_this_node(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
         let replica_record = |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
             replica,
             leader_term,
@@ -523,24 +525,25 @@ mod tests {
     fn peer_records_reveal_a_stale_data_dir() {
         let history = DataDirHistory { age: 5, is_copy: false };
         let stale_evidence =
-            |record: PeerRecord| local_replicas_fixture().find_evidence_of_stale_data_dir(history, &record);
+            |record: PeerRecord| example_local_replica_log_positions().find_evidence_of_stale_data_dir(history, &record);
 
         // The records that peers have after a normal restart show no sign of a stale data
         // directory.
         for record in [
-            peer_record_fixture(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
-            peer_record_fixture(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
-            // A deposed leader of an older term remembers entries that were truncated since.
-            peer_record_fixture(4, &[(7, 2, 120, 1)]),
+            example_peer_view_of_this_node(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
+            example_peer_view_of_this_node(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
+            // Not evidence of a stale directory: a deposed leader of an older term may remember
+            // acknowledged entries that Raft has since truncated.
+            example_peer_view_of_this_node(4, &[(7, 2, 120, 1)]),
         ] {
             assert_eq!(stale_evidence(record), None);
         }
 
         for (record, expected) in [
-            (peer_record_fixture(5, &[]), "seen it at age 5"),
-            (peer_record_fixture(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
-            (peer_record_fixture(4, &[(7, 4, 1, 0)]), "in term 4"),
-            (peer_record_fixture(4, &[(8, 0, 0, 3)]), "led in term 3"),
+            (example_peer_view_of_this_node(5, &[]), "seen it at age 5"),
+            (example_peer_view_of_this_node(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
+            (example_peer_view_of_this_node(4, &[(7, 4, 1, 0)]), "in term 4"),
+            (example_peer_view_of_this_node(4, &[(8, 0, 0, 3)]), "led in term 3"),
         ] {
             assert!(
                 stale_evidence(record.clone()).is_some_and(|reason| reason.contains(expected)),
@@ -552,15 +555,15 @@ mod tests {
     #[test]
     fn copied_data_dir_is_current_if_all_leaders_confirm_it() {
         let confirmed = |records: &[PeerRecord]| {
-            local_replicas_fixture().is_log_confirmed_current_by_leaders(&records.iter())
+            example_local_replica_log_positions().is_log_confirmed_current_by_leaders(&records.iter())
         };
         assert!(confirmed(&[
-            peer_record_fixture(4, &[(7, 3, 100, 0)]),
-            peer_record_fixture(4, &[(8, 2, 50, 0)])
+            example_peer_view_of_this_node(4, &[(7, 3, 100, 0)]),
+            example_peer_view_of_this_node(4, &[(8, 2, 50, 0)])
         ]));
-        assert!(!confirmed(&[peer_record_fixture(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
+        assert!(!confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
         assert!(
-            !confirmed(&[peer_record_fixture(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
+            !confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
             "the leader's term differs"
         );
         assert!(!confirmed(&[]));

@@ -26,7 +26,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn write_members(&mut self, members: &BTreeMap<NodeId, Member>) {
+    pub(super) fn write_cluster_members(&mut self, members: &BTreeMap<NodeId, Member>) {
         self.write_u64(members.len() as u64);
         for (node, member) in members {
             self.write_u64(node.0);
@@ -44,7 +44,7 @@ impl Writer {
         self.write_u64(record.applied_index);
         self.write_u64(record.age);
         self.write_u8(u8::from(record.is_possibly_stale));
-        self.write_members(&record.members);
+        self.write_cluster_members(&record.members);
         self.write_u64(record.replicas.len() as u64);
         for ReplicaRecord { replica, leader_term, acknowledged, last_led_term } in &record.replicas {
             [replica, leader_term, acknowledged, last_led_term]
@@ -127,7 +127,7 @@ impl Reader<'_> {
         Some(Candidate { node, name, zone, address, node_config: settings })
     }
 
-    pub(super) fn read_members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
+    pub(super) fn read_cluster_members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
         let mut members = BTreeMap::new();
         for _ in 0..self.read_u64()? {
             members.insert(NodeId(self.read_u64()?), Member::decode(self.read_bytes()?)?);
@@ -145,7 +145,7 @@ impl Reader<'_> {
         let meta_index = self.read_u64()?;
         let age = self.read_u64()?;
         let is_unconfirmed = self.read_u8()? != 0;
-        let members = self.read_members()?;
+        let members = self.read_cluster_members()?;
         let mut replicas = Vec::new();
         for _ in 0..self.read_u64()? {
             let replica = self.read_u64()?;

@@ -24,7 +24,8 @@ mod tests;
 /// and the sender continues without it.
 pub(crate) const VERSIONS: std::ops::RangeInclusive<u8> = 1..=2;
 
-/// The membership state that a node reports in its hello.
+/// Whether a node has no cluster, is bootstrapping one or is a member, as it reports when it
+/// introduces itself to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Empty,
@@ -39,7 +40,7 @@ pub(crate) struct Hello {
     pub(crate) phase: Phase,
     /// How many nodes the sender expects to bootstrap the cluster.
     pub(crate) expected_nodes: u64,
-    /// The nodes without a cluster that have responded to the sender, and the sender itself.
+    /// The sender and the nodes that have responded to it and belong to no cluster yet.
     pub(crate) view: Vec<NodeId>,
     /// The addresses of the nodes that the sender has discovered.
     pub(crate) known_addresses: Vec<String>,
@@ -49,13 +50,14 @@ pub(crate) struct Hello {
 /// the node has no such record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaRecord {
-    /// The id of the peer's replica.
+    /// The id of the peer's replica in the Raft group.
     pub(crate) replica: u64,
     /// The term in which the responding node is the group's leader; 0 if it is not the leader.
     pub(crate) leader_term: u64,
     /// The last log index that the peer has acknowledged in the term `leader_term`.
     pub(crate) acknowledged: u64,
-    /// The last term in which the peer was the leader, according to the responding node's vote.
+    /// The last Raft term in which the peer led the group, according to the vote that the
+    /// responding node has stored.
     pub(crate) last_led_term: u64,
 }
 
@@ -64,14 +66,16 @@ pub(crate) struct ReplicaRecord {
 pub(crate) struct PeerRecord {
     /// The index up to which the responding node has applied the meta group's log.
     pub(crate) applied_index: u64,
-    /// The age counter of the peer's data directory, as the peer last announced it. The counter
-    /// grows over time, so a lower value reveals a stale copy.
+    /// A counter that is kept in the peer's data directory and grows over time, as the peer last
+    /// announced it. A directory with a lower value is an outdated copy.
     pub(crate) age: u64,
-    /// Whether the responding node is unsure that its own data directory is the latest.
+    /// Whether the responding node's own data directory may be an outdated copy, such as a restored
+    /// backup.
     pub(crate) is_possibly_stale: bool,
     /// The members of the cluster, according to the responding node.
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// What the responding node has recorded about each of the requested replicas.
+    /// The responding node's records of the Raft terms and acknowledged log index of each replica
+    /// that the peer listed in its request.
     pub(crate) replicas: Vec<ReplicaRecord>,
 }
 
@@ -80,7 +84,8 @@ pub(crate) struct PeerRecord {
 pub(crate) struct ComparisonRequest {
     /// The id of the replica whose state hash is requested.
     pub(crate) replica: u64,
-    /// The log index at which the state is hashed. The requesting node has applied it.
+    /// The Raft log index at which the replica's state is to be hashed. The requesting node has
+    /// already applied that index.
     pub(crate) index: u64,
 }
 
@@ -89,7 +94,7 @@ pub(crate) struct ComparisonRequest {
 pub(crate) struct ComparisonResult {
     /// The id of the replica that the result is for.
     pub(crate) replica: u64,
-    /// The log index at which the states were compared.
+    /// The Raft log index at which the state hashes of the group's replicas were compared.
     pub(crate) index: u64,
     pub(crate) verdict: Verdict,
 }
@@ -115,12 +120,13 @@ pub(crate) enum Request {
     Bootstrap(BootstrapAgreement),
     /// Requests membership. If `replaces` is set, the sender may replace a member of the same name.
     Join { candidate: Candidate, facts: NodeFacts, replaces: bool },
-    /// Requests what the receiver has recorded about the sender and about the sender's replicas
-    /// with these ids, to detect a stale data directory.
+    /// Requests the receiver's records of the sender and of the sender's replicas with these ids.
+    /// The sender compares them with its data directory, to detect that the directory is an
+    /// outdated copy.
     PeerRecord(Vec<u64>),
-    /// Requests new replicas because the sender's data directory is stale. They replace those that
-    /// it had when its meta group replica was `meta_replica`. If `is_corrupt` is set, they are
-    /// granted only if other nodes have all the data.
+    /// Requests new replicas because the sender's data directory is outdated. They replace the
+    /// replicas that the sender had while its replica id in the meta group was `meta_replica`. If
+    /// `is_corrupt` is set, they are granted only if other nodes have all the data.
     Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, is_corrupt: bool },
     /// Proposes a command to the meta group. The receiver must be its leader.
     Command(Vec<u8>),
@@ -134,8 +140,9 @@ pub(crate) enum Request {
     BeginReplacement { shard: ShardId, replacement: Replacement },
     /// Reports that all new samples of the sample replacement `id` have been written.
     EndReplacement { shard: ShardId, id: u64 },
-    /// Adds a fence to a shard, which then rejects scraped samples of the fence's buckets that were
-    /// written under an older epoch. The receiver must be the shard's leader.
+    /// Adds a fence to a shard, which then rejects scrapes of the fence's hash buckets of targets
+    /// by their former owners (nodes with an older ownership epoch). The receiver must be the
+    /// shard's leader.
     Fence { shard: ShardId, fence: Fence },
     /// Requests consent to hibernate these idle groups, which the sender leads.
     Hibernate(Vec<HibernationRequest>),
@@ -206,9 +213,11 @@ pub(crate) enum Response {
     Status(Vec<u8>),
     /// The ids of the responding node's replicas that agree to hibernate.
     Hibernate(Vec<u64>),
-    /// The requested replicas that are available, each with the hash of its state.
+    /// The response to a request for state hashes: (replica id, hash of its state) for each
+    /// requested replica that is available.
     Compared(Vec<(u64, u64)>),
-    /// The digests of days that the responding node has computed, as (replica id, day, digest).
+    /// The digests of the samples of whole days that the responding node has computed, as (replica
+    /// id, day, digest).
     Digests(Vec<(u64, i64, Digest)>),
     /// The approximate size of the requested replicas in bytes.
     Size(u64),

@@ -26,8 +26,8 @@ pub(crate) enum RecoveryRequest {
     /// Requests the log state of all the receiver's replicas. The receiver must already know that
     /// the nodes in `removed` were removed.
     Logs { removed: Vec<NodeId> },
-    /// Requests that this replica become the only voter of its group, provided that its log is
-    /// unchanged.
+    /// Requests that this replica become the only voter of its Raft group, provided that its log
+    /// still has the given state.
     Promote(ReplicaLog),
 }
 

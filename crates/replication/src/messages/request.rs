@@ -50,7 +50,7 @@ impl Request {
                 out.write_u8(2);
                 out.write_u64(agreement.cluster_id);
                 out.write_u64(agreement.initiator.0);
-                out.write_members(&agreement.founders);
+                out.write_cluster_members(&agreement.founders);
             }
             Self::Join { candidate, facts, replaces } => {
                 out.write_u8(3);
@@ -189,7 +189,7 @@ impl Request {
                     Self::Bootstrap(BootstrapAgreement {
                         cluster_id,
                         initiator,
-                        founders: input.read_members()?,
+                        founders: input.read_cluster_members()?,
                     })
                 }
                 3 if version == 1 => Self::Join {

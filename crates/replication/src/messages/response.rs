@@ -77,7 +77,7 @@ impl Response {
                 out.write_u8(4);
                 out.write_u64(*cluster_id);
                 out.write_u64(*meta_replica);
-                out.write_members(members);
+                out.write_cluster_members(members);
             }
             Self::NotLeader(node) => {
                 out.write_u8(5);
@@ -134,7 +134,7 @@ impl Response {
             4 => Self::Joined {
                 cluster_id: input.read_u64()?,
                 meta_replica: input.read_u64()?,
-                members: input.read_members()?,
+                members: input.read_cluster_members()?,
             },
             5 => Self::NotLeader(input.read_optional_node_id()?),
             6 => Self::CommandResult(input.read_u8()? != 0),

@@ -9,22 +9,22 @@ use crate::codec::{Reader, Writer};
 use crate::context::transfers::IncomingSnapshot;
 
 const VERSION: u8 = 1;
-/// The flag of a failed replica in an encoded node status. Rows of that message that describe no
-/// replica (reachable nodes, poor connectivity) set it too, so that older binaries, which do not
-/// know such rows, ignore them.
+/// The flag of a failed replica in a row of an encoded node status message. Rows that carry other
+/// data (reachable nodes, poor connectivity) set it too, so that older binaries, which do not know
+/// such rows, take them for failed replicas and ignore them.
 const FAILED: u8 = 1 << 2;
 const REACHABLE_NODE: u8 = 1 << 6 | FAILED;
 const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
-/// The flags that mark a row of an encoded node status as the progress of an incoming snapshot. The
-/// row's three fields are the shard, the bytes received and the total bytes. The next row holds the
-/// remaining seconds.
+/// The flag bits of a row in an encoded node status message that reports the progress of an
+/// incoming Raft snapshot. The row's three fields are the shard, the bytes received and the total
+/// bytes. The next row holds the remaining seconds.
 const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
 const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
-/// The flags that mark a row of an encoded node status as disk space. The row's three fields are 0,
-/// the total bytes and the free bytes.
+/// The flag bits of a row in an encoded node status message that reports disk space. The row's
+/// three fields are 0, the total bytes and the free bytes.
 const DISK: u8 = SNAPSHOT_PROGRESS | 2;
-/// The flags that mark a row of an encoded node status as a corrupt replica. The row's three fields
-/// are 0, the shard and 0.
+/// The flag bits of a row in an encoded node status message that reports a corrupt replica. The
+/// row's three fields are 0, the shard id and 0.
 const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
 
 /// The size and free space of a data directory's file system, in bytes.
@@ -80,8 +80,8 @@ impl NodeStatus {
             out.write_u8(flags);
         };
         if let Some(reachable) = &self.reachable_peers {
-            // A row with node id 0 marks that the list of reachable peers is present, even if it is
-            // empty.
+            // Write a placeholder row with node id 0 first, so that the receiver can tell an empty
+            // list of reachable peers from an unreported one.
             write_row(0, REACHABLE_NODE);
             reachable.iter().for_each(|node| write_row(node.0, REACHABLE_NODE));
         }

@@ -21,7 +21,7 @@ fn example_hello_message() -> Hello {
 }
 
 #[test]
-fn messages_round_trip_and_truncated_ones_are_rejected() {
+fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
     let member = example_joining_node().into_member(1);
     let members = BTreeMap::from([(NodeId(9), member)]);
     let requests = [
@@ -143,7 +143,7 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
 
 /// Checks the exact bytes of messages as version 1 encoded them.
 #[test]
-fn version_1_messages_are_decoded_and_encoded_unchanged() {
+fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
     let encode_v1 = |kind: u8, numbers: &[u64]| {
         let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
         [1, kind].into_iter().chain(numbers).collect::<Vec<u8>>()
@@ -173,6 +173,7 @@ fn version_1_messages_are_decoded_and_encoded_unchanged() {
         Request::Join { candidate: example_joining_node(), facts: NodeFacts::default(), replaces: false };
     assert_eq!(Request::decode(&join.0), Ok(expected));
 
-    // Newer messages carry version 2, so that a version 1 node rejects them.
+    // Messages that were added after version 1 of the encoding carry version 2, so that a node that
+    // only knows version 1 rejects them.
     assert_eq!(Request::Clock.encode()[0], 2);
 }

@@ -1,4 +1,5 @@
-//! Commands that change the meta state. Each is built from the known state and applies only if that state is still current.
+//! Commands that change the cluster metadata in the meta Raft group. Each is a compare-and-swap: it
+//! applies only if the records that it was built from are unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +10,8 @@ use topology::moves::ReplicaChange;
 use topology::replicas::{Site, place_missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_node_key, encode_replica_placement,
-    lost_node_key, member_key, removed_node_key, replica_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_node_storage_key, encode_replica_placement,
+    lost_node_storage_key, cluster_member_storage_key, removed_node_storage_key, replica_placement_storage_key,
 };
 use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
@@ -36,7 +37,7 @@ pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
     put(CLUSTER.to_vec(), format!("{:016x} {}", spec.cluster_id, spec.name).into_bytes());
     for (node, member) in spec.members {
-        put(member_key(*node), member.encode());
+        put(cluster_member_storage_key(*node), member.encode());
     }
 
     let sites = spec.members.iter().map(|(node, m)| Site { node: *node, zone: m.zone.clone() });
@@ -46,14 +47,14 @@ pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
     let mut next_replica = spec.members.values().map(|m| m.meta_replica).max().unwrap_or(0) + 1;
     for (shard, node) in place_missing_replicas(&sites, &no_replicas, spec.settings.replication_factor()) {
         put(
-            replica_key(shard, ReplicaId(next_replica)),
+            replica_placement_storage_key(shard, ReplicaId(next_replica)),
             encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false }),
         );
         next_replica += 1;
     }
 
     put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
-    put(MAP.to_vec(), topology::encoding::encode(&map));
+    put(MAP.to_vec(), topology::encoding::encode_shard_map(&map));
     put(SETTINGS.to_vec(), spec.settings.encode());
     Command { conditions: vec![(CLUSTER.to_vec(), None)], writes }
 }
@@ -69,11 +70,11 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
     let mut command = Command {
         conditions: vec![
             (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
-            (member_key(candidate.node), None),
-            (removed_node_key(candidate.node), None),
+            (cluster_member_storage_key(candidate.node), None),
+            (removed_node_storage_key(candidate.node), None),
         ],
         writes: vec![
-            MetaWrite::Put { key: member_key(candidate.node), value: member.encode() },
+            MetaWrite::Put { key: cluster_member_storage_key(candidate.node), value: member.encode() },
             MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() },
         ],
     };
@@ -95,10 +96,10 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
     (command, member)
 }
 
-/// Builds the command that gives node `to` the meta group replica of `from` and its replicas of all
-/// shards that other nodes have too. All get new ids, so the acknowledgements and votes of the old
-/// replicas no longer count. `from` and `to` may be the same node. Returns `None` if `from` is not
-/// a member.
+/// Builds the command that reassigns replicas from node `from` to node `to`: that of the meta
+/// group, and those of all shards that also have replicas on other nodes. All get new ids, so the
+/// acknowledgements and votes of the old replicas no longer count. `from` and `to` may be the same
+/// node. Returns `None` if `from` is not a member.
 pub(crate) fn reassign_replicas_to_node(
     cluster: &Cluster,
     from: NodeId,
@@ -112,23 +113,23 @@ pub(crate) fn reassign_replicas_to_node(
 
     let mut expect = vec![
         (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
-        (member_key(from), Some(old.encode())),
+        (cluster_member_storage_key(from), Some(old.encode())),
     ];
-    let mut writes = vec![MetaWrite::Delete { key: lost_node_key(from) }];
+    let mut writes = vec![MetaWrite::Delete { key: lost_node_storage_key(from) }];
     if to.node != from {
-        expect.push((member_key(to.node), None));
-        expect.push((removed_node_key(to.node), None));
-        writes.push(MetaWrite::Delete { key: member_key(from) });
-        writes.push(MetaWrite::Delete { key: drained_node_key(from) });
-        writes.extend(removed_node_tombstone_write(from, old));
+        expect.push((cluster_member_storage_key(to.node), None));
+        expect.push((removed_node_storage_key(to.node), None));
+        writes.push(MetaWrite::Delete { key: cluster_member_storage_key(from) });
+        writes.push(MetaWrite::Delete { key: drained_node_storage_key(from) });
+        writes.extend(build_tombstone_write_for_removed_node(from, old));
     }
-    writes.push(MetaWrite::Put { key: member_key(to.node), value: member.encode() });
+    writes.push(MetaWrite::Put { key: cluster_member_storage_key(to.node), value: member.encode() });
 
     let unreplicated = cluster.shards_stored_only_on(from);
     for (shard, replica, placed) in
         cluster.replicas_on(from).into_iter().filter(|(shard, ..)| !unreplicated.contains(shard))
     {
-        writes.push(MetaWrite::Delete { key: replica_key(shard, replica) });
+        writes.push(MetaWrite::Delete { key: replica_placement_storage_key(shard, replica) });
         if placed.leaving {
             // A replica that is being moved off its node is not recreated, because its replacement
             // already exists on another node.
@@ -136,7 +137,7 @@ pub(crate) fn reassign_replicas_to_node(
         }
         let placed = PlacedReplica { node: to.node, is_initial: false, leaving: false };
         writes.push(MetaWrite::Put {
-            key: replica_key(shard, ReplicaId(next_replica)),
+            key: replica_placement_storage_key(shard, ReplicaId(next_replica)),
             value: encode_replica_placement(placed),
         });
         next_replica += 1;
@@ -155,7 +156,7 @@ pub(crate) fn recreate_replica_with_new_id(
     replica: ReplicaId,
 ) -> Option<Command> {
     let placed = *cluster.replicas.get(&shard)?.get(&replica).filter(|placed| !placed.leaving)?;
-    let old_key = replica_key(shard, replica);
+    let old_key = replica_placement_storage_key(shard, replica);
     let next_replica = cluster.next_replica;
     let new_record =
         encode_replica_placement(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
@@ -166,7 +167,7 @@ pub(crate) fn recreate_replica_with_new_id(
         ],
         writes: vec![
             MetaWrite::Delete { key: old_key },
-            MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value: new_record },
+            MetaWrite::Put { key: replica_placement_storage_key(shard, ReplicaId(next_replica)), value: new_record },
             MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: (next_replica + 1).to_le_bytes().to_vec() },
         ],
     })
@@ -174,22 +175,22 @@ pub(crate) fn recreate_replica_with_new_id(
 
 /// Returns the write that prevents a node from rejoining under its id. Stateless nodes get none:
 /// they have a new id at every start, so their tombstones would pile up.
-fn removed_node_tombstone_write(node: NodeId, member: &Member) -> Option<MetaWrite> {
-    let put = || MetaWrite::Put { key: removed_node_key(node), value: member.name.clone().into_bytes() };
+fn build_tombstone_write_for_removed_node(node: NodeId, member: &Member) -> Option<MetaWrite> {
+    let put = || MetaWrite::Put { key: removed_node_storage_key(node), value: member.name.clone().into_bytes() };
     member.is_storage_node().then(put)
 }
 
 /// Builds the command that marks `node` as lost, so that another node may replace it.
 pub(crate) fn mark_node_lost(node: NodeId, member: &Member) -> Command {
     Command {
-        conditions: vec![(member_key(node), Some(member.encode()))],
-        writes: vec![MetaWrite::Put { key: lost_node_key(node), value: member.name.clone().into_bytes() }],
+        conditions: vec![(cluster_member_storage_key(node), Some(member.encode()))],
+        writes: vec![MetaWrite::Put { key: lost_node_storage_key(node), value: member.name.clone().into_bytes() }],
     }
 }
 
-/// Builds the command that updates a member's record with its current address, flags and facts. A
-/// changed flag that most storage nodes now share becomes the cluster setting. Returns `None` if
-/// nothing changed.
+/// Builds the command that updates a member's record with its current address, command-line flags
+/// and self-reported properties (`facts`). A changed flag that most storage nodes now share becomes
+/// the cluster setting. Returns `None` if nothing changed.
 pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> Option<Command> {
     let old = cluster.members.get(&candidate.node)?;
     let new = Member { facts, ..candidate.clone().into_member(old.meta_replica) };
@@ -199,11 +200,11 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
     }
 
     let mut command = Command {
-        conditions: vec![(member_key(candidate.node), Some(old.encode()))],
-        writes: vec![MetaWrite::Put { key: member_key(candidate.node), value: new.encode() }],
+        conditions: vec![(cluster_member_storage_key(candidate.node), Some(old.encode()))],
+        writes: vec![MetaWrite::Put { key: cluster_member_storage_key(candidate.node), value: new.encode() }],
     };
     if is_lost {
-        command.writes.push(MetaWrite::Delete { key: lost_node_key(candidate.node) });
+        command.writes.push(MetaWrite::Delete { key: lost_node_storage_key(candidate.node) });
     }
 
     if !candidate.is_storage_node() {
@@ -223,14 +224,15 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
     if !changed_keys.is_empty() {
         // Require that the other members' records are unchanged: two nodes that change a flag
         // concurrently must see each other's change, or neither would find that enough nodes agree.
-        let unchanged = others.iter().map(|(node, member)| (member_key(*node), Some(member.encode())));
+        let unchanged = others.iter().map(|(node, member)| (cluster_member_storage_key(*node), Some(member.encode())));
         command.conditions.extend(unchanged);
     }
 
     let node_configs: Vec<_> =
         others.iter().map(|(_, member)| &member.node_config).chain([&new.node_config]).collect();
     let requested = cluster.settings.setting_changes_requested_by_majority(&node_configs, &changed_keys);
-    // A requested value that fails validation is not applied, and is reported as drift instead.
+    // A cluster setting that the nodes' flags request is not applied if it is invalid; the
+    // differing flags are reported as configuration drift instead.
     if !requested.is_empty()
         && let Ok(settings) = cluster.settings.with_changes(&requested)
     {
@@ -252,7 +254,7 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
     let mut next_replica = cluster.next_replica;
     for &(shard, node) in missing {
         let value = encode_replica_placement(PlacedReplica { node, is_initial: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put { key: replica_placement_storage_key(shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
@@ -260,17 +262,17 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
     let mut expect =
         vec![no_new_replicas_precondition(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
     let targets: BTreeSet<NodeId> = missing.iter().map(|(_, node)| *node).collect();
-    expect.extend(targets.into_iter().map(|node| (removed_node_key(node), None)));
+    expect.extend(targets.into_iter().map(|node| (removed_node_storage_key(node), None)));
     Some(Command { conditions: expect, writes })
 }
 
 /// Builds the command that permanently removes a member that has no shard replicas.
 pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
     let deletes =
-        [member_key(node), lost_node_key(node), drained_node_key(node)].map(|key| MetaWrite::Delete { key });
+        [cluster_member_storage_key(node), lost_node_storage_key(node), drained_node_storage_key(node)].map(|key| MetaWrite::Delete { key });
     Command {
-        conditions: vec![(member_key(node), Some(member.encode()))],
-        writes: deletes.into_iter().chain(removed_node_tombstone_write(node, member)).collect(),
+        conditions: vec![(cluster_member_storage_key(node), Some(member.encode()))],
+        writes: deletes.into_iter().chain(build_tombstone_write_for_removed_node(node, member)).collect(),
     }
 }
 
@@ -282,8 +284,8 @@ pub(crate) fn remove_empty_member(cluster: &Cluster, node: NodeId, member: &Memb
     command
 }
 
-/// Builds the command that removes the `lost` nodes with their replicas, and recreates the `empty`
-/// shards on other nodes.
+/// Builds the command that removes the `lost` nodes with their replicas, and recreates the shards
+/// listed in `empty` without data on other nodes.
 pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId]) -> Command {
     let mut expect = vec![no_new_replicas_precondition(cluster)];
     let mut writes = Vec::new();
@@ -299,11 +301,11 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
             continue;
         }
         for (replica, placed) in replicas {
-            let key = replica_key(*shard, *replica);
+            let key = replica_placement_storage_key(*shard, *replica);
             expect.push((key.clone(), Some(encode_replica_placement(*placed))));
 
-            // Clear the `leaving` mark of the surviving replicas, because one that was leaving may
-            // now be the only one with data.
+            // Cancel any pending removal (`leaving`) of the surviving replicas, because a replica
+            // that was being moved away may now be the only one with data.
             let value = encode_replica_placement(PlacedReplica {
                 node: placed.node,
                 is_initial: false,
@@ -322,7 +324,7 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
     let mut next_replica = cluster.next_replica;
     for (shard, node) in empty.iter().zip(survivors.into_iter().cycle()) {
         let value = encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put { key: replica_placement_storage_key(*shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
@@ -334,13 +336,13 @@ fn no_new_replicas_precondition(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>)
     (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec()))
 }
 
-/// Builds the command that starts all of `changes` atomically. Outgoing replicas are marked as
-/// leaving until their group has dropped them, and incoming ones get new ids. Returns `None` if a
-/// change does not match the state.
+/// Builds the command that atomically starts all the replica additions, removals and moves in
+/// `changes`. Outgoing replicas are marked as leaving until their Raft group has removed them, and
+/// incoming ones get new ids. Returns `None` if a change does not match the cluster state.
 ///
-/// Use it only for shards that have had a leader, because it forgets which replicas were the
-/// initial ones.
-pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
+/// Use it only for shards that have had a leader, because it clears the flag that marks a shard's
+/// initial Raft members.
+pub(crate) fn build_command_to_start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
     let mut expect = vec![no_new_replicas_precondition(cluster)];
     let mut writes = Vec::new();
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
@@ -356,7 +358,7 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
                 is_requested(|change| change.from) || placed.leaving && !is_requested(|change| change.to);
 
             let updated = PlacedReplica { is_initial: false, leaving, ..*placed };
-            let key = replica_key(shard, *replica);
+            let key = replica_placement_storage_key(shard, *replica);
             expect.push((key.clone(), Some(encode_replica_placement(*placed))));
             if updated != *placed {
                 writes.push(MetaWrite::Put { key, value: encode_replica_placement(updated) });
@@ -374,12 +376,12 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
 
         let Some(to) = to else { continue };
         let member = cluster.members.get(to).filter(|member| member.is_storage_node())?;
-        expect.push((member_key(*to), Some(member.encode())));
+        expect.push((cluster_member_storage_key(*to), Some(member.encode())));
         if cluster.replicas[shard].values().any(|placed| placed.node == *to) {
             continue;
         }
         let value = encode_replica_placement(PlacedReplica { node: *to, is_initial: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put { key: replica_placement_storage_key(*shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
 
@@ -387,10 +389,10 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
     Some(Command { conditions: expect, writes })
 }
 
-/// Builds the command that deletes the record of a replica that its group has dropped. Only then
-/// does its node delete the data.
+/// Builds the command that deletes a replica from the cluster metadata, after its Raft group has
+/// removed it as a member. Only then does the replica's node delete its data.
 pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
-    let key = replica_key(shard, replica);
+    let key = replica_placement_storage_key(shard, replica);
     Command {
         conditions: vec![(key.clone(), Some(encode_replica_placement(placed)))],
         writes: vec![MetaWrite::Delete { key }],
@@ -399,9 +401,9 @@ pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: 
 
 /// Builds the command that marks a member as drained, or clears that mark.
 pub(crate) fn set_member_drained(node: NodeId, member: &Member, drained: bool) -> Command {
-    let key = drained_node_key(node);
+    let key = drained_node_storage_key(node);
     Command {
-        conditions: vec![(member_key(node), Some(member.encode()))],
+        conditions: vec![(cluster_member_storage_key(node), Some(member.encode()))],
         writes: vec![if drained {
             MetaWrite::Put { key, value: member.name.clone().into_bytes() }
         } else {
@@ -420,21 +422,21 @@ pub(crate) fn meta_writes_to_become_single_node(
     replicas: &BTreeMap<ShardId, ReplicaId>,
     next_replica: u64,
 ) -> Vec<MetaWrite> {
-    let mut obsolete_keys: Vec<Vec<u8>> = cluster.members.keys().map(|node| member_key(*node)).collect();
-    obsolete_keys.extend(cluster.removed.keys().map(|node| removed_node_key(*node)));
-    obsolete_keys.extend(cluster.lost.iter().map(|node| lost_node_key(*node)));
-    obsolete_keys.extend(cluster.drained.iter().map(|node| drained_node_key(*node)));
+    let mut obsolete_keys: Vec<Vec<u8>> = cluster.members.keys().map(|node| cluster_member_storage_key(*node)).collect();
+    obsolete_keys.extend(cluster.removed.keys().map(|node| removed_node_storage_key(*node)));
+    obsolete_keys.extend(cluster.lost.iter().map(|node| lost_node_storage_key(*node)));
+    obsolete_keys.extend(cluster.drained.iter().map(|node| drained_node_storage_key(*node)));
     for (shard, shard_replicas) in &cluster.replicas {
-        obsolete_keys.extend(shard_replicas.keys().map(|replica| replica_key(*shard, *replica)));
+        obsolete_keys.extend(shard_replicas.keys().map(|replica| replica_placement_storage_key(*shard, *replica)));
     }
 
     let mut writes: Vec<MetaWrite> = obsolete_keys.into_iter().map(|key| MetaWrite::Delete { key }).collect();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
     put(CLUSTER.to_vec(), format!("{cluster_id:016x} {}", cluster.name).into_bytes());
-    put(member_key(node), member.encode());
+    put(cluster_member_storage_key(node), member.encode());
     for (shard, replica) in replicas {
         put(
-            replica_key(*shard, *replica),
+            replica_placement_storage_key(*shard, *replica),
             encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false }),
         );
     }

@@ -48,13 +48,13 @@ pub(crate) fn retention_rules_fingerprint_setting(rules: &SelectorTable) -> Opti
 }
 
 /// Whether a node with this published configuration accepts the newest data format.
-pub(crate) fn accepts_newest_format(node_config: &BTreeMap<String, String>) -> bool {
+pub(crate) fn node_accepts_newest_data_format(node_config: &BTreeMap<String, String>) -> bool {
     node_config.get(FORMAT_KEY).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
 }
 
 /// Returns the configuration that a node publishes: the settings that its flags request, its role
 /// and the features that it supports.
-pub(crate) fn published_node_config(
+pub(crate) fn build_node_config_for_member_record(
     config: &ReplicationConfig,
     mut entries: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
@@ -123,8 +123,9 @@ impl Member {
             text += &format!("own {key} {value}\n");
         }
 
-        // Commands compare records byte by byte, so fields that older versions lack are written
-        // only if they are set.
+        // Conditional updates of the meta state compare member records byte by byte, so all
+        // versions must encode a record alike: fields that older versions lack are written only if
+        // they are set.
         let facts = [
             ("age", facts.age.to_string()),
             ("life", facts.incarnation.to_string()),
@@ -189,13 +190,13 @@ impl Candidate {
         [&self.name, &self.zone, &self.address]
             .into_iter()
             .chain(config_texts)
-            .all(|text| is_valid_record_field(text))
+            .all(|text| is_valid_member_record_field(text))
     }
 }
 
 /// Whether `text` can be stored in a member record. Names, zones and addresses come from flags and
 /// from peers.
-fn is_valid_record_field(text: &str) -> bool {
+fn is_valid_member_record_field(text: &str) -> bool {
     text.len() <= 255 && !text.chars().any(char::is_control)
 }
 
@@ -229,6 +230,6 @@ mod tests {
 
         assert_eq!(Member::decode(b"name x\n"), None);
         assert_eq!(Member::decode(&[0xff]), None);
-        assert!(is_valid_record_field("zone-1") && !is_valid_record_field("a\nb"));
+        assert!(is_valid_member_record_field("zone-1") && !is_valid_member_record_field("a\nb"));
     }
 }

@@ -42,7 +42,7 @@ pub(crate) use commands::{
     BootstrapSpec, add_member, add_replicas, bootstrap_cluster, delete_replica_record, mark_node_lost,
     meta_writes_to_become_single_node, reassign_replicas_to_node, recreate_replica_with_new_id,
     remove_empty_member, remove_lost_members, remove_member, replace_cluster_settings, set_member_drained,
-    start_replica_changes, update_member,
+    build_command_to_start_replica_changes, update_member,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";
@@ -50,8 +50,8 @@ const MAP: &[u8] = b"map";
 const NEXT_REPLICA: &[u8] = b"next-replica";
 pub(crate) const SETTINGS: &[u8] = b"settings";
 
-/// The key prefixes of the cluster state. The coordination store shares the table, and its keys may
-/// be many and change often.
+/// The key prefixes of the cluster state in the meta group's key-value table. The table also holds
+/// the keys of the coordination store, which may be many and change often.
 const CLUSTER_STATE_PREFIXES: [&[u8]; 9] =
     [CLUSTER, MAP, NEXT_REPLICA, SETTINGS, b"member/", b"removed/", b"lost/", b"drained/", b"replica/"];
 
@@ -184,32 +184,32 @@ impl Cluster {
     }
 }
 
-fn member_key(node: NodeId) -> Vec<u8> {
+fn cluster_member_storage_key(node: NodeId) -> Vec<u8> {
     format!("member/{:016x}", node.0).into_bytes()
 }
 
-fn removed_node_key(node: NodeId) -> Vec<u8> {
+fn removed_node_storage_key(node: NodeId) -> Vec<u8> {
     format!("removed/{:016x}", node.0).into_bytes()
 }
 
-fn lost_node_key(node: NodeId) -> Vec<u8> {
+fn lost_node_storage_key(node: NodeId) -> Vec<u8> {
     format!("lost/{:016x}", node.0).into_bytes()
 }
 
-fn drained_node_key(node: NodeId) -> Vec<u8> {
+fn drained_node_storage_key(node: NodeId) -> Vec<u8> {
     format!("drained/{:016x}", node.0).into_bytes()
 }
 
-fn replica_key(shard: ShardId, replica: ReplicaId) -> Vec<u8> {
+fn replica_placement_storage_key(shard: ShardId, replica: ReplicaId) -> Vec<u8> {
     format!("replica/{:08x}/{:016x}", shard.0, replica.0).into_bytes()
 }
 
-fn decode_node_key(key: &[u8], prefix: &str) -> Option<NodeId> {
+fn decode_node_id_from_key(key: &[u8], prefix: &str) -> Option<NodeId> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     u64::from_str_radix(text, 16).ok().map(NodeId)
 }
 
-fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
+fn decode_replica_placement_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix("replica/")?;
     let (shard, replica) = text.split_once('/')?;
     Some((ShardId(u32::from_str_radix(shard, 16).ok()?), ReplicaId(u64::from_str_radix(replica, 16).ok()?)))
@@ -218,8 +218,8 @@ fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
 fn encode_replica_placement(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
     bytes.push(u8::from(placed.is_initial));
-    // A leaving replica gets an extra byte. Versions without replica moves fail to decode it,
-    // instead of treating the replica as one that stays.
+    // The record of a leaving replica gets an extra byte, so that older versions without replica
+    // moves fail to decode it instead of treating the replica as one that stays.
     bytes.extend(placed.leaving.then_some(1));
     bytes
 }
@@ -284,17 +284,17 @@ fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Clus
     let id = u64::from_str_radix(id, 16).map_err(|_| corrupt_record(CLUSTER))?;
 
     let map = pairs.get(MAP).ok_or_else(|| corrupt_record(MAP))?;
-    let map = topology::encoding::decode(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
+    let map = topology::encoding::decode_shard_map(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
 
     let mut members = BTreeMap::new();
     for (key, value) in scan("member/") {
-        let node = decode_node_key(key, "member/").ok_or_else(|| corrupt_record(key))?;
+        let node = decode_node_id_from_key(key, "member/").ok_or_else(|| corrupt_record(key))?;
         members.insert(node, Member::decode(value).ok_or_else(|| corrupt_record(key))?);
     }
 
     let named_nodes = |prefix: &'static str| {
         let nodes = scan(prefix).map(|(key, name)| {
-            let node = decode_node_key(key, prefix).ok_or_else(|| corrupt_record(key))?;
+            let node = decode_node_id_from_key(key, prefix).ok_or_else(|| corrupt_record(key))?;
             Ok((node, String::from_utf8_lossy(name).into_owned()))
         });
         nodes.collect::<Result<BTreeMap<_, _>, ReplicationError>>()
@@ -305,7 +305,7 @@ fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Clus
 
     let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();
     for (key, value) in scan("replica/") {
-        let (shard, replica) = decode_replica_key(key).ok_or_else(|| corrupt_record(key))?;
+        let (shard, replica) = decode_replica_placement_key(key).ok_or_else(|| corrupt_record(key))?;
         let placed = decode_replica_placement(value).ok_or_else(|| corrupt_record(key))?;
         replicas.entry(shard).or_default().insert(replica, placed);
     }

@@ -8,8 +8,8 @@ use storage::MetaWrite;
 use super::members::Member;
 use super::settings::RestoreMode;
 use super::{
-    Cluster, PlacedReplica, SETTINGS, encode_replica_placement, member_key,
-    meta_writes_to_become_single_node, replica_key,
+    Cluster, PlacedReplica, SETTINGS, encode_replica_placement, cluster_member_storage_key,
+    meta_writes_to_become_single_node, replica_placement_storage_key,
 };
 
 /// Returns the meta group key that stores the id with which a cluster marks its backups, if the
@@ -48,11 +48,11 @@ impl RestoredCluster {
             put(backup_owner_key(self.id), Vec::new());
         }
         for (node, member) in &self.members[1..] {
-            put(member_key(*node), member.encode());
+            put(cluster_member_storage_key(*node), member.encode());
         }
         for (shard, (replica, node)) in &self.replicas {
             put(
-                replica_key(*shard, *replica),
+                replica_placement_storage_key(*shard, *replica),
                 encode_replica_placement(PlacedReplica { node: *node, is_initial: true, leaving: false }),
             );
         }

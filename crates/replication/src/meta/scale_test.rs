@@ -41,7 +41,7 @@ fn test_members(count: u64) -> BTreeMap<NodeId, Member> {
     (1..=count).map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n))).collect()
 }
 
-fn build_replica_layout(cluster: &Cluster) -> Layout {
+fn build_replica_placement_layout(cluster: &Cluster) -> Layout {
     let nodes = cluster
         .storage_members()
         .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, NodeCapacity::Open)));
@@ -64,7 +64,7 @@ fn build_replica_layout(cluster: &Cluster) -> Layout {
 }
 
 /// Returns the highest load as a percentage of the mean.
-fn max_percent_of_mean(loads: impl Iterator<Item = f64>) -> u64 {
+fn highest_load_as_percent_of_mean(loads: impl Iterator<Item = f64>) -> u64 {
     let loads: Vec<f64> = loads.collect();
     let mean = loads.iter().sum::<f64>() / loads.len() as f64;
     (loads.iter().copied().fold(0.0, f64::max) / mean * 100.0).round() as u64
@@ -79,7 +79,7 @@ fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
         let instance = format!("10.{}.{}.{}:9100", n >> 16, n >> 8 & 255, n & 255);
         let labels = Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
         let key = topology::placement::placement_key(&tenant, &labels);
-        buckets[usize::from(topology::buckets::bucket_of_key(key))] += SERIES_PER_TARGET;
+        buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(key))] += SERIES_PER_TARGET;
         cluster.map.route_sample(key, 0)
     });
     (shards.collect(), buckets)
@@ -95,7 +95,7 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let format_ms = |elapsed: Duration| format!("{:.1} ms", elapsed.as_secs_f64() * 1e3);
     let format_kib = |bytes: usize| format!("{:.1} KiB", bytes as f64 / 1024.0);
 
-    let store = Store::with_kv(
+    let store = Store::open_on_key_value_backend(
         Arc::new(MemoryKv::new()),
         StoreConfig::default(),
         &mut prometheus_client::registry::Registry::default(),
@@ -137,8 +137,8 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
         format_ms(measure(&mut || drop(read_cluster_state(store.meta_table()).unwrap()))),
     ));
 
-    let balanced = build_replica_layout(&cluster);
-    let replica_imbalance = |layout: &Layout| max_percent_of_mean(layout.node_loads().into_values());
+    let balanced = build_replica_placement_layout(&cluster);
+    let replica_imbalance = |layout: &Layout| highest_load_as_percent_of_mean(layout.node_loads().into_values());
     rows.push(("most replicas on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
     assert!(replica_imbalance(&balanced) <= 110);
 
@@ -182,7 +182,7 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     ] {
         let mut changes: Vec<ReplicaChange> = Vec::new();
         let elapsed = measure(&mut || changes = layout_after_loss(zone).start_replica_changes(false));
-        let command = start_replica_changes(&cluster, &changes).unwrap().encode();
+        let command = build_command_to_start_replica_changes(&cluster, &changes).unwrap().encode();
         rows.push((
             label,
             format!(
@@ -209,14 +209,14 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     owners.iter().zip(&buckets).for_each(|(owner, load)| *scraped.get_mut(owner).unwrap() += *load as f64);
     rows.push((
         "most targets on a node, of the mean",
-        format!("{} %", max_percent_of_mean(scraped.into_values())),
+        format!("{} %", highest_load_as_percent_of_mean(scraped.into_values())),
     ));
 
     let mut series: BTreeMap<ShardId, f64> = cluster.replicas.keys().map(|shard| (*shard, 0.0)).collect();
     target_shards.iter().for_each(|shard| *series.get_mut(shard).unwrap() += SERIES_PER_TARGET as f64);
     rows.push((
         "most series in a shard, of the mean",
-        format!("{} %", max_percent_of_mean(series.values().copied())),
+        format!("{} %", highest_load_as_percent_of_mean(series.values().copied())),
     ));
     let series_per_node = u64::from(TARGETS) * SERIES_PER_TARGET * 3 / size.nodes;
     rows.push((
@@ -243,7 +243,7 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
 }
 
 #[test]
-fn large_cluster_costs_are_bounded() {
+fn metadata_and_placement_costs_of_a_large_cluster_are_bounded() {
     let sizes = [ClusterSize { nodes: 30, shards: 300 }, ClusterSize { nodes: 300, shards: 3000 }];
     let tables = sizes.each_ref().map(measure_cluster_costs);
     println!(

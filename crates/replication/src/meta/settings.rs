@@ -78,7 +78,8 @@ pub enum SettingError {
     },
 }
 
-/// The restrictions on a cluster that was restored from a backup or snapshot.
+/// The mode of a cluster that was restored from a backup or snapshot, which determines whether it
+/// may send notifications, forward samples and make backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RestoreMode {
     /// The restored cluster withholds each tenant's notifications until the tenant's samples arrive
@@ -131,7 +132,7 @@ impl FromStr for SizeLimit {
     fn from_str(text: &str) -> Result<Self, ()> {
         let limit = match text.strip_suffix('%') {
             Some(number) => Self::Percent(number.parse().map_err(|_| ())?),
-            None => Self::Bytes(size::parse(text).map_err(|_| ())?),
+            None => Self::Bytes(size::parse_byte_size(text).map_err(|_| ())?),
         };
         match limit {
             Self::Bytes(0) => Ok(Self::None),
@@ -146,7 +147,7 @@ impl fmt::Display for SizeLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("0"),
-            Self::Bytes(bytes) => f.write_str(&size::format(*bytes)),
+            Self::Bytes(bytes) => f.write_str(&size::format_byte_size(*bytes)),
             Self::Percent(percent) => write!(f, "{percent}%"),
         }
     }
@@ -194,8 +195,8 @@ impl ClusterSettings {
         self.values.get("maintenance-until").and_then(|text| time::parse_rfc3339(text)).unwrap_or(0)
     }
 
-    /// Returns the restore mode that still restricts this cluster since its restore from a backup,
-    /// if any.
+    /// Returns the mode that withholds this cluster's notifications after a restore from a backup,
+    /// if one is still in effect.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let value = self.values.get(RestoreMode::SETTING)?;
         [RestoreMode::Hold, RestoreMode::Drill].into_iter().find(|mode| mode.as_str() == value)
@@ -220,8 +221,8 @@ impl ClusterSettings {
 
             let invalid =
                 |expected| SettingError::InvalidValue { key: key.clone(), value: value.clone(), expected };
-            // Values are normalized like those of flags, so that an equal value is not reported as
-            // drift.
+            // The new value of a cluster setting is normalized like a command-line flag, so that a
+            // node whose flag has an equivalent value is not reported as configuration drift.
             let value = match key.as_str() {
                 "replication-factor" => {
                     let factor: usize = value.parse().map_err(|_| invalid("a number of replicas"))?;
@@ -268,10 +269,10 @@ impl ClusterSettings {
         Ok(new)
     }
 
-    /// Returns the changes of settings that the members' flags request, after the last member in
-    /// `node_configs` has changed `changed_keys`. Its new value takes effect once more than half of
-    /// the members request it, so that an unreachable member blocks nothing. Other settings stay as
-    /// they are.
+    /// Returns the cluster settings to change after one node, the last in `node_configs`, has
+    /// changed its flags for `changed_keys`. A new value takes effect once the flags of more than
+    /// half of the nodes have it, so that an unreachable node blocks nothing. Other settings stay
+    /// as they are.
     pub(crate) fn setting_changes_requested_by_majority(
         &self,
         node_configs: &[&BTreeMap<String, String>],
@@ -341,24 +342,24 @@ mod tests {
     use crate::meta::members::Member;
     use crate::meta::{Cluster, PlacedReplica};
 
-    fn initial_settings() -> ClusterSettings {
+    fn initial_cluster_settings() -> ClusterSettings {
         let values = [("replication-factor", "1"), ("shards", "8"), ("retention", "15d")];
         let values = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
         ClusterSettings { version: 1, values: values.into() }
     }
 
-    fn change_setting(key: &str, value: &str) -> Result<ClusterSettings, SettingError> {
-        initial_settings().with_changes(&[(key.to_owned(), value.to_owned())])
+    fn initial_cluster_settings_with_change(key: &str, value: &str) -> Result<ClusterSettings, SettingError> {
+        initial_cluster_settings().with_changes(&[(key.to_owned(), value.to_owned())])
     }
 
     #[test]
-    fn changes_are_validated_and_increment_the_version() {
-        let grown = change_setting("replication-factor", "3").unwrap();
+    fn cluster_setting_changes_are_validated_and_increment_the_settings_version() {
+        let grown = initial_cluster_settings_with_change("replication-factor", "3").unwrap();
         assert_eq!((grown.version, grown.replication_factor()), (2, 3));
         let fewer = grown.with_changes(&[("replication-factor".into(), "1".into())]).unwrap();
         assert_eq!((fewer.version, fewer.replication_factor()), (3, 1));
 
-        let until = |text: &str| change_setting("maintenance-until", text).unwrap().maintenance_until();
+        let until = |text: &str| initial_cluster_settings_with_change("maintenance-until", text).unwrap().maintenance_until();
         assert_eq!((until("2023-11-14T22:13:20Z"), until("0")), (1_700_000_000_000, 0));
 
         for (key, bad) in [
@@ -370,13 +371,13 @@ mod tests {
             ("retention-size", "101%"),
         ] {
             assert!(
-                matches!(change_setting(key, bad), Err(SettingError::InvalidValue { .. })),
+                matches!(initial_cluster_settings_with_change(key, bad), Err(SettingError::InvalidValue { .. })),
                 "{key}={bad}"
             );
         }
 
-        assert_eq!(change_setting("shards", "9"), Err(SettingError::Fixed("shards".into())));
-        assert_eq!(change_setting("colour", "red"), Err(SettingError::Unknown("colour".into())));
+        assert_eq!(initial_cluster_settings_with_change("shards", "9"), Err(SettingError::Fixed("shards".into())));
+        assert_eq!(initial_cluster_settings_with_change("colour", "red"), Err(SettingError::Unknown("colour".into())));
     }
 
     #[test]
@@ -384,16 +385,16 @@ mod tests {
         let describe = |retention: &str, size: &str| {
             let changes = [("retention", retention), ("retention-size", size)];
             let changes = changes.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            let changed = initial_settings().with_changes(&changes).unwrap();
+            let changed = initial_cluster_settings().with_changes(&changes).unwrap();
             (changed.describe_retention(), changed.size_limit())
         };
 
-        assert_eq!(initial_settings().describe_retention(), "15d");
+        assert_eq!(initial_cluster_settings().describe_retention(), "15d");
         assert_eq!(describe("360h", "10240MB"), ("15d or 10GiB".into(), SizeLimit::Bytes(10 << 30)));
         assert_eq!(describe("0", "80%"), ("80%".into(), SizeLimit::Percent(80.0)));
         assert_eq!(describe("0s", "0"), (String::new(), SizeLimit::None));
         assert_eq!(SizeLimit::Percent(12.5).to_bytes(1000), Some(125));
-        assert_eq!(initial_settings().retention_delay_ms(), 86_400_000);
+        assert_eq!(initial_cluster_settings().retention_delay_ms(), 86_400_000);
     }
 
     #[test]
@@ -411,7 +412,7 @@ mod tests {
             drained: BTreeSet::new(),
             replicas: BTreeMap::from([(ShardId(0), BTreeMap::from([placed(1)]))]),
             next_replica: 9,
-            settings: initial_settings(),
+            settings: initial_cluster_settings(),
         };
         let set_factor = |cluster: &Cluster, factor: &str| {
             cluster.settings_with_changes(&[("replication-factor".to_owned(), factor.to_owned())])
@@ -440,7 +441,7 @@ mod tests {
 
     #[test]
     fn settings_round_trip_and_drift_is_detected() {
-        let settings = initial_settings();
+        let settings = initial_cluster_settings();
         assert_eq!(ClusterSettings::decode(&settings.encode()).unwrap(), settings);
         assert!(ClusterSettings::decode(b"nonsense").is_err());
         assert_eq!(settings.retention_ms(), Some(15 * 86_400_000));
@@ -453,11 +454,11 @@ mod tests {
     }
 
     #[test]
-    fn setting_changes_once_a_majority_of_nodes_requests_it() {
+    fn a_cluster_setting_changes_once_a_majority_of_nodes_requests_it() {
         let with_retention = |value: &str| BTreeMap::from([("retention".to_owned(), value.to_owned())]);
         let (old, new, unset) = (with_retention("15d"), with_retention("30d"), BTreeMap::new());
         let changed = ["retention".to_owned()];
-        let settings = initial_settings();
+        let settings = initial_cluster_settings();
         let month = [("retention".to_owned(), "30d".to_owned())];
 
         assert_eq!(settings.setting_changes_requested_by_majority(&[&new], &changed), month);

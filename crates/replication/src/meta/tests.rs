@@ -21,7 +21,7 @@ fn build_bootstrap_members(count: u64) -> BTreeMap<NodeId, Member> {
     (1..=count).map(|n| (NodeId(n * 100), member(n))).collect()
 }
 
-fn settings_with_factor(factor: &str) -> ClusterSettings {
+fn settings_with_replication_factor(factor: &str) -> ClusterSettings {
     let values = BTreeMap::from([("replication-factor".to_owned(), factor.to_owned())]);
     ClusterSettings { version: 1, values }
 }
@@ -30,8 +30,8 @@ fn bootstrap_command(members: &BTreeMap<NodeId, Member>, settings: &ClusterSetti
     bootstrap_cluster(&BootstrapSpec { cluster_id: 7, name: "eu", members, settings, shards: 4 })
 }
 
-/// Opens an empty meta table. Returns its directory, its store and a function that applies a
-/// command to it.
+/// Opens an empty key-value table for the cluster metadata. Returns its directory, its store and a
+/// function that applies a command to it.
 fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl FnMut(&Command) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut registry = prometheus_client::registry::Registry::default();
@@ -46,16 +46,16 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
 }
 
 /// Returns a cluster with the node ids 100, 200 and so on, and `factor` replicas of each shard.
-pub(crate) fn test_cluster(nodes: u64, factor: u32) -> Cluster {
+pub(crate) fn build_test_cluster_state(nodes: u64, factor: u32) -> Cluster {
     let (_dir, store, mut run) = open_meta_table();
     assert!(run(&bootstrap_command(
         &build_bootstrap_members(nodes),
-        &settings_with_factor(&factor.to_string())
+        &settings_with_replication_factor(&factor.to_string())
     )));
     read_cluster_state(store.meta_table()).unwrap().unwrap()
 }
 
-fn place_missing_replicas(cluster: &Cluster) -> Option<Command> {
+fn build_command_adding_missing_replicas(cluster: &Cluster) -> Option<Command> {
     add_replicas(
         cluster,
         &crate::shard::placement::replica_layout_from_cluster_state(cluster).add_missing_replicas(),
@@ -65,7 +65,7 @@ fn place_missing_replicas(cluster: &Cluster) -> Option<Command> {
 #[test]
 fn raft_entry_of_a_newer_format_is_neither_skipped_nor_treated_as_corruption() {
     let (_dir, store, mut run) = open_meta_table();
-    run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_factor("1")));
+    run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_replication_factor("1")));
     let mut entry = Command::default().encode();
     entry[0] = 9;
 
@@ -79,7 +79,7 @@ fn raft_entry_of_a_newer_format_is_neither_skipped_nor_treated_as_corruption() {
 #[test]
 fn corrupt_replica_is_replaced_once_on_the_same_node() {
     let (_dir, store, mut run) = open_meta_table();
-    run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3")));
+    run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_replication_factor("3")));
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let (shard, old, placed) = cluster.replicas_on(NodeId(200))[0];
 
@@ -94,8 +94,8 @@ fn corrupt_replica_is_replaced_once_on_the_same_node() {
 }
 
 #[test]
-fn commands_round_trip_and_malformed_ones_are_rejected() {
-    let mut command = bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"));
+fn cluster_metadata_commands_round_trip_and_malformed_ones_are_rejected() {
+    let mut command = bootstrap_command(&build_bootstrap_members(3), &settings_with_replication_factor("3"));
     command.writes.push(MetaWrite::Delete { key: b"x".to_vec() });
     command.conditions.push((b"y".to_vec(), Some(b"z".to_vec())));
     let bytes = command.encode();
@@ -104,20 +104,21 @@ fn commands_round_trip_and_malformed_ones_are_rejected() {
     assert_eq!(Command::decode(&[2]), None);
     assert_eq!(Command::decode(&[]), None);
     for cut in 1..bytes.len() {
-        // Truncating between two writes yields a valid, shorter command. No truncation may panic.
+        // Decoding a truncated command must not panic. It may succeed, because a cut between two of
+        // its key-value writes leaves a valid, shorter command.
         let _ = Command::decode(&bytes[..cut]);
     }
 
-    assert_eq!(decode_replica_key(&replica_key(ShardId(3), ReplicaId(4))), Some((ShardId(3), ReplicaId(4))));
+    assert_eq!(decode_replica_placement_key(&replica_placement_storage_key(ShardId(3), ReplicaId(4))), Some((ShardId(3), ReplicaId(4))));
 }
 
 #[test]
 fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
     let (_dir, store, mut run) = open_meta_table();
     assert_eq!(read_cluster_state(store.meta_table()).unwrap(), None);
-    assert!(run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_factor("1"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_replication_factor("1"))));
     assert!(
-        !run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"))),
+        !run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_replication_factor("3"))),
         "a second bootstrap changes nothing"
     );
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
@@ -143,25 +144,25 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
     assert!(run(&command));
 
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
-    assert_eq!(place_missing_replicas(&cluster), None);
+    assert_eq!(build_command_adding_missing_replicas(&cluster), None);
     let raised = cluster.settings.with_changes(&[("replication-factor".into(), "3".into())]).unwrap();
     assert!(run(&replace_cluster_settings(&cluster.settings, &raised)));
 
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
-    assert!(run(&place_missing_replicas(&cluster).unwrap()));
-    assert!(!run(&place_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
+    assert!(run(&build_command_adding_missing_replicas(&cluster).unwrap()));
+    assert!(!run(&build_command_adding_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
 
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(cluster.replicas.values().all(|replicas| replicas.len() == 3));
     let ids: BTreeSet<u64> = cluster.replicas.values().flatten().map(|(id, _)| id.0).collect();
     assert_eq!(ids.len(), 12);
-    assert_eq!(place_missing_replicas(&cluster), None);
+    assert_eq!(build_command_adding_missing_replicas(&cluster), None);
 }
 
 #[test]
 fn removed_node_cannot_rejoin() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("1"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_replication_factor("1"))));
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
 
     let removed = NodeId(300);
@@ -185,9 +186,9 @@ fn removed_node_cannot_rejoin() {
 }
 
 #[test]
-fn replacement_node_gets_new_ids_for_replicated_shards() {
+fn replacement_node_gets_new_replica_ids_for_replicated_shards() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_replication_factor("3"))));
     let before = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let lost = NodeId(300);
     let candidate = |node| Candidate {
@@ -201,8 +202,8 @@ fn replacement_node_gets_new_ids_for_replicated_shards() {
     assert!(run(&mark_node_lost(lost, &before.members[&lost])));
     assert!(read_cluster_state(store.meta_table()).unwrap().unwrap().lost.contains(&lost));
 
-    // Reassign the replicas first to the same node, as for a stale data directory, and then to
-    // another node that replaces it.
+    // Reassign the lost node's replicas twice: first to the same node, as when its data directory
+    // is outdated, and then to another node that replaces it.
     let facts = NodeFacts { age: 7, ..NodeFacts::default() };
     let mut first_new_id = before.next_replica;
     for (from, to) in [(300, 300), (300, 400)] {
@@ -229,7 +230,7 @@ fn replacement_node_gets_new_ids_for_replicated_shards() {
 #[test]
 fn reassigning_replicas_keeps_the_only_replica_of_a_shard() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_factor("1"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_replication_factor("1"))));
     let before = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let node = NodeId(100);
     assert_eq!(before.shards_stored_only_on(node).len(), 2);
@@ -249,9 +250,9 @@ fn reassigning_replicas_keeps_the_only_replica_of_a_shard() {
 }
 
 #[test]
-fn member_update_changes_the_address_and_adopts_settings_that_most_nodes_have() {
+fn cluster_member_update_changes_its_address_and_applies_settings_that_most_nodes_have() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_factor("1"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_replication_factor("1"))));
     for (node, retention, expected) in [(100, "30d", None), (200, "30d", Some("30d"))] {
         let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
         let candidate = Candidate {
@@ -282,9 +283,9 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     let mut founders = build_bootstrap_members(4);
     founders.values_mut().for_each(|member| {
         member.node_config =
-            members::published_node_config(&crate::ReplicationConfig::default(), BTreeMap::new())
+            members::build_node_config_for_member_record(&crate::ReplicationConfig::default(), BTreeMap::new())
     });
-    assert!(run(&bootstrap_command(&founders, &settings_with_factor("3"))));
+    assert!(run(&bootstrap_command(&founders, &settings_with_replication_factor("3"))));
 
     let read_state = || read_cluster_state(store.meta_table()).unwrap().unwrap();
     let before = read_state();
@@ -294,31 +295,31 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     };
     assert_eq!(staying_nodes(&before), [100, 200, 300]);
 
-    let command = start_replica_changes(&before, &[change(200, Some(400))]).unwrap();
+    let command = build_command_to_start_replica_changes(&before, &[change(200, Some(400))]).unwrap();
     assert!(run(&command) && !run(&command), "the command applies only once");
     let moving = read_state();
     assert_eq!((staying_nodes(&moving), moving.replicas[&ShardId(1)].len()), (vec![100, 300, 400], 4));
     let (old, placed) = moving.replicas[&ShardId(1)].iter().find(|(_, placed)| placed.leaving).unwrap();
     assert!(placed.node.0 == 200 && !moving.is_replica_removed(*old));
 
-    // A replica that is leaving its node is encoded with one more byte, so that older versions fail
-    // to decode its record.
+    // The placement record of a replica that is being moved off its node has one extra byte, so
+    // that older versions, which do not support moves, fail to decode it.
     assert_eq!(encode_replica_placement(*placed).len(), 10);
     // A replica that is leaving its node does not count as missing, so no replacement is assigned.
-    assert_eq!(place_missing_replicas(&moving), None);
+    assert_eq!(build_command_adding_missing_replicas(&moving), None);
     assert_eq!(
-        start_replica_changes(&moving, &[change(200, Some(300))]),
+        build_command_to_start_replica_changes(&moving, &[change(200, Some(300))]),
         None,
         "the replica is already leaving"
     );
     assert_eq!(
-        start_replica_changes(&moving, &[change(100, Some(300))]),
+        build_command_to_start_replica_changes(&moving, &[change(100, Some(300))]),
         None,
         "the target already has a replica"
     );
 
     // A replica move can be reverted: the replica then stays on its original node and keeps its id.
-    assert!(run(&start_replica_changes(&moving, &[change(400, Some(200))]).unwrap()));
+    assert!(run(&build_command_to_start_replica_changes(&moving, &[change(400, Some(200))]).unwrap()));
     let back = read_state();
     assert!(staying_nodes(&back) == [100, 200, 300] && back.next_replica == moving.next_replica);
 
@@ -336,7 +337,7 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     assert!(run(&set_member_drained(node, &after.members[&node], true)));
     assert_eq!(read_state().nodes_eligible_for_replicas().len(), 3);
     let stale_removal = remove_empty_member(&read_state(), node, &after.members[&node]);
-    assert!(run(&start_replica_changes(&read_state(), &[change(100, Some(400))]).unwrap()));
+    assert!(run(&build_command_to_start_replica_changes(&read_state(), &[change(100, Some(400))]).unwrap()));
     assert!(!run(&stale_removal));
     let drained = read_state();
     assert!(run(&set_member_drained(node, &drained.members[&node], false)));
@@ -346,7 +347,7 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
 #[test]
 fn only_the_third_storage_node_raises_an_automatic_replication_factor() {
     let node_config = |is_storage_node, replication_factor| {
-        members::published_node_config(
+        members::build_node_config_for_member_record(
             &crate::ReplicationConfig { is_storage_node, replication_factor, ..Default::default() },
             BTreeMap::new(),
         )
@@ -368,7 +369,7 @@ fn only_the_third_storage_node_raises_an_automatic_replication_factor() {
         let (_dir, store, mut run) = open_meta_table();
         let mut members = build_bootstrap_members(count);
         members.values_mut().for_each(|member| member.node_config = existing.clone());
-        assert!(run(&bootstrap_command(&members, &settings_with_factor("1"))));
+        assert!(run(&bootstrap_command(&members, &settings_with_replication_factor("1"))));
 
         let name = "new".into();
         let zone = String::new();

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::Replication;
 use crate::context::Context;
-use crate::data_dir::random_id;
+use crate::data_dir::random_nonzero_id;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_rules::expand_retention_rules;
 use crate::maintenance::retention_watermarks::selector_without_watermark_matchers;
@@ -117,18 +117,18 @@ impl Replication {
 }
 
 impl BackupSource for Replication {
-    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
             let context = &self.parts.context;
             let cluster = context.cluster_state()?;
             Ok(BackupPlan {
-                cluster_id: backup_owner_id(context, cluster.id).await?,
+                cluster_id: get_or_create_cluster_id_for_backups(context, cluster.id).await?,
                 groups: groups_to_back_up(&cluster),
             })
         })
     }
 
-    fn export_group(
+    fn export_raft_group_snapshot(
         &self,
         group: u64,
         known_hashes: Vec<u128>,
@@ -140,7 +140,7 @@ impl BackupSource for Replication {
                 subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
 
             let local = Arc::clone(&self.parts.local);
-            let (node, index) = find_node_to_export_group_from(&local, subject).await?;
+            let (node, index) = choose_node_to_export_raft_group(&local, subject).await?;
             let (sender, pieces) = mpsc::channel(if subject == Subject::Meta {
                 META_QUEUE_CAPACITY
             } else {
@@ -178,14 +178,14 @@ fn groups_to_back_up(cluster: &Cluster) -> Vec<u64> {
 }
 
 /// Returns the id that distinguishes this cluster's backups from those of any other.
-async fn backup_owner_id(context: &Context, cluster_id: u64) -> Result<String, Failure> {
+async fn get_or_create_cluster_id_for_backups(context: &Context, cluster_id: u64) -> Result<String, Failure> {
     let key = backup_owner_key(cluster_id);
     let Some(stored) = context.store.meta_table().get(&key)? else { return Ok(format!("{cluster_id:016x}")) };
     if !stored.is_empty() {
         return Ok(String::from_utf8_lossy(&stored).into_owned());
     }
 
-    let id = format!("{:016x}", random_id());
+    let id = format!("{:016x}", random_nonzero_id());
     let expect = vec![(key.clone(), Some(stored))];
     let writes = vec![MetaWrite::Put { key, value: id.clone().into_bytes() }];
     if context.commit_meta_command(&Command { conditions: expect, writes }).await? {
@@ -195,7 +195,7 @@ async fn backup_owner_id(context: &Context, cluster_id: u64) -> Result<String, F
 }
 
 /// Returns the node to export a group from, and the log index that its state must have reached.
-async fn find_node_to_export_group_from(
+async fn choose_node_to_export_raft_group(
     local: &Arc<LocalShards>,
     subject: Subject,
 ) -> Result<(NodeId, LogIndex), Failure> {
@@ -203,8 +203,8 @@ async fn find_node_to_export_group_from(
     let no_leader =
         || Failure::unavailable(format!("group {} has no leader", subject.raft_group_number()), RETRY_AFTER);
     let Subject::Shard(shard) = subject else {
-        // Commit an empty command as a barrier: the leader that commits it has applied every
-        // acknowledged write.
+        // Commit an empty command to the meta group before exporting it: the leader that commits it
+        // has applied every acknowledged write.
         context.commit_meta_command(&Command { conditions: Vec::new(), writes: Vec::new() }).await?;
         return Ok((
             context.meta_group()?.known_leader().ok_or_else(no_leader)?.1,
@@ -229,7 +229,7 @@ async fn stream_raft_group_export(
 ) -> Result<(), Failure> {
     let context = &local.context;
     if from == context.node {
-        let export = catch_up::serve_snapshot(local, &request)?;
+        let export = catch_up::serve_raft_snapshot_request(local, &request)?;
         return context
             .raft
             .pool

@@ -27,8 +27,8 @@ use crate::shard::LocalShards;
 /// The interval between connectivity comparisons while no link is broken, in multiples of the RPC
 /// timeout.
 const HEALTHY_INTERVAL_FACTOR: u32 = 5;
-/// The number of consecutive comparisons in which another node must reach more peers before this
-/// one counts as poorly connected.
+/// This node counts as poorly connected once another node has reached more peers than it in this
+/// many consecutive connectivity checks.
 const POOR_CONNECTIVITY_THRESHOLD: u32 = 3;
 /// The timeout of a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,7 +71,7 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
         while !monitor.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(timeouts.rpc_timeout * if all_links_up { HEALTHY_INTERVAL_FACTOR } else { 1 })
                 .await;
-            let statuses = monitor.fetch_reachable_statuses().await;
+            let statuses = monitor.fetch_statuses_of_reachable_nodes().await;
             let links = ReachabilityGraph::from_statuses(
                 monitor.context.node,
                 monitor.context.reachable_members_without_connect_failures(),
@@ -91,7 +91,7 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
                     better.flat_map(|(_, status)| &status.replicas).filter(|(_, view)| !view.failed);
                 monitor
                     .context
-                    .transfer_leaderships_to(&eligible.map(|(replica, _)| *replica).collect())
+                    .transfer_raft_leaderships_to_replicas(&eligible.map(|(replica, _)| *replica).collect())
                     .await;
             }
         }
@@ -149,7 +149,7 @@ impl ReachabilityGraph {
 impl Context {
     /// Transfers the leadership of each group that this node leads to a caught-up replica among
     /// `replicas`.
-    async fn transfer_leaderships_to(&self, replicas: &BTreeSet<u64>) {
+    async fn transfer_raft_leaderships_to_replicas(&self, replicas: &BTreeSet<u64>) {
         let groups: Vec<Arc<Group>> = self.groups.read().values().cloned().collect();
         for group in groups {
             let Some(to) = group.choose_successor(|replica| replicas.contains(&replica)) else { continue };
@@ -171,7 +171,7 @@ impl Context {
 
 impl LocalShards {
     /// Fetches the status of every member that this node reaches.
-    async fn fetch_reachable_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
+    async fn fetch_statuses_of_reachable_nodes(&self) -> BTreeMap<NodeId, NodeStatus> {
         let reached = self.context.reachable_members();
         let requests =
             reached.iter().map(|node| async { Some((*node, self.request_node_status(*node).await?)) });
@@ -183,7 +183,7 @@ impl LocalShards {
 mod tests {
     use super::*;
 
-    fn graph_from_reports(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
+    fn build_node_reachability_graph(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         ReachabilityGraph(reports.iter().map(|(node, reached)| (NodeId(*node), reached.map(nodes))).collect())
     }
@@ -194,33 +194,33 @@ mod tests {
 
     #[test]
     fn best_connected_nodes_are_preferred_as_leaders() {
-        let healthy = graph_from_reports(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
+        let healthy = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
         assert_eq!(healthy.broken_links(), []);
         assert_eq!(best_connected_node_ids(&healthy), [1, 2, 3]);
 
         // The link between nodes 1 and 2 is down, so node 1 has no status from node 2.
-        let cut = graph_from_reports(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
+        let cut = build_node_reachability_graph(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
         assert_eq!(cut.broken_links(), [(NodeId(1), NodeId(2))]);
         assert_eq!(best_connected_node_ids(&cut), [3]);
 
         // Node 1 reaches node 2, but not the other way round.
-        let one_way = graph_from_reports(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
+        let one_way = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
         assert_eq!(best_connected_node_ids(&one_way), [3]);
 
         // Node 1 responds on existing connections but rejects new ones.
-        let rejecting = graph_from_reports(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
+        let rejecting = build_node_reachability_graph(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
         assert_eq!(rejecting.broken_links(), [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]);
         assert_eq!(best_connected_node_ids(&rejecting), [2, 3]);
 
         // Node 2 is dead, so the other nodes are equally well connected.
-        let dead = graph_from_reports(&[(1, Some(&[3])), (3, Some(&[1]))]);
+        let dead = build_node_reachability_graph(&[(1, Some(&[3])), (3, Some(&[1]))]);
         assert_eq!(dead.broken_links(), []);
         assert_eq!(best_connected_node_ids(&dead), [1, 3]);
 
         // No node is worse connected than another in a single-node cluster, or if the peers do not
         // report their connectivity.
-        assert_eq!(best_connected_node_ids(&graph_from_reports(&[(1, Some(&[]))])), [1]);
-        let old = graph_from_reports(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
+        assert_eq!(best_connected_node_ids(&build_node_reachability_graph(&[(1, Some(&[]))])), [1]);
+        let old = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
         assert_eq!(best_connected_node_ids(&old), [1, 2, 3]);
     }
 }

@@ -65,13 +65,13 @@ pub(crate) async fn handle_cluster_request(
             context.check_peer_admission(from.node, AdmissionKind::Data)?;
             survivor::respond_to_quorum_recovery_request(membership, request).await?
         }
-        request => handle_member_request(local, from.node, request).await?,
+        request => handle_rpc_restricted_to_cluster_members(local, from.node, request).await?,
     };
     Ok(response.encode())
 }
 
 /// Handles the requests that only cluster members may send.
-async fn handle_member_request(
+async fn handle_rpc_restricted_to_cluster_members(
     local: &Arc<LocalShards>,
     from: NodeId,
     request: Request,
@@ -94,7 +94,7 @@ async fn handle_member_request(
         | Request::Fence { .. }
         | Request::BeginReplacement { .. }
         | Request::EndReplacement { .. }) => execute_shard_request_as_leader(local, &request).await?,
-        Request::Loads => Response::Loads(placement::measure_local_replicas(&local.context).await),
+        Request::Loads => Response::Loads(placement::measure_local_replica_sizes(&local.context).await),
         Request::Compare(replicas) => {
             state_comparison::respond_with_replica_state_hashes(&local.context, &replicas).await
         }
@@ -103,7 +103,7 @@ async fn handle_member_request(
             day_digests::recheck_day_after_digest_mismatch(local, replica, day, hash, LogIndex(from));
             Response::Done
         }
-        Request::Size(shards) => Response::Size(snapshot::estimate_local_size(&local.context, &shards)),
+        Request::Size(shards) => Response::Size(snapshot::estimate_local_shard_bytes(&local.context, &shards)),
         Request::ComparisonResults(results) => {
             state_comparison::apply_replica_comparison_results(local, results).await;
             Response::Done

@@ -16,7 +16,7 @@ impl Replication {
     /// progress.
     pub fn can_ingest(&self) -> bool {
         let context = &self.parts.context;
-        !self.has_lost_quorum() && context.storage_failure().is_none() && !context.disk_guard.is_full()
+        !self.has_lost_quorum() && context.fatal_storage_error().is_none() && !context.disk_guard.is_full()
     }
 
     /// Whether `node` is a member that may hold replicas.
@@ -40,7 +40,7 @@ impl Replication {
 
     /// Sets or clears the note on `topic` in this node's cluster status. Returns whether the note
     /// changed.
-    pub fn set_cluster_status_note(&self, topic: &'static str, note: Option<&str>) -> bool {
+    pub fn set_cluster_status_message(&self, topic: &'static str, note: Option<&str>) -> bool {
         let mut notes = self.parts.context.notes.lock();
         let previous = match note {
             Some(note) => notes.insert(topic, note.to_owned()),

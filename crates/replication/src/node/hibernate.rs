@@ -55,7 +55,7 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
     });
 }
 
-/// For each group, its Raft log position at the last heartbeat and the time since which that
+/// For each Raft group, its log position at the last heartbeat and the time since which that
 /// position is unchanged.
 type IdleSince = HashMap<u64, (Position, Instant)>;
 
@@ -71,7 +71,7 @@ async fn hibernate_idle_raft_groups(context: &Context, idle_since: &mut IdleSinc
 
     let mut idle_groups = Vec::new();
     for group in groups {
-        if group.is_only_member() {
+        if group.leads_single_member_group() {
             group.hibernate_until(now + context.raft.timeouts.election.1);
             continue;
         }
@@ -121,12 +121,12 @@ async fn hibernate_idle_raft_groups(context: &Context, idle_since: &mut IdleSinc
         let unchanged =
             group.log_position_and_peers_if_idle().is_some_and(|(current, _)| current == position);
         if unchanged && members.iter().all(|(replica, _)| agreed.contains(replica)) {
-            // Hibernate for the longest election timeout, which is how long a leader relies on a
-            // quorum's acknowledgement anyway.
+            // Stop the idle Raft group's heartbeats for the longest election timeout, which is how
+            // long a leader relies on a quorum's acknowledgement anyway.
             group.hibernate_until(Instant::now() + context.raft.timeouts.election.1);
         } else {
-            // A member did not agree or the log has advanced, so retry once the group has been idle
-            // for another `hibernate_after`.
+            // A member of the Raft group did not agree to hibernate, or the log has advanced, so
+            // retry once the group has been idle for another `hibernate_after`.
             idle_since.insert(group.id.0, (position, Instant::now()));
             group.wake_from_hibernation();
         }

@@ -121,7 +121,7 @@ impl NodeParts {
             restart::spawn_replica_supervisor(membership);
             state_comparison::spawn_replica_comparison_loop(local);
             scrub::start_scrubbing(local);
-            repair::start_repair_task(membership);
+            repair::start_corruption_repair_task(membership);
             cluster_time::start_clock_sync(context, &task_clock);
             coordination::start_coordination_task(&task_coordinator);
         };
@@ -252,7 +252,7 @@ impl Replication {
         }
 
         let fragment_runner = Arc::new(SharedFragmentRunner::default());
-        let peer_server = rpc::serve_peers(
+        let peer_server = rpc::start_peer_rpc_server(
             peering.listener,
             Arc::new(PeerHandler::new(&parts, Arc::clone(&fragment_runner))),
             Arc::clone(&parts.context.identity),
@@ -425,7 +425,7 @@ impl Replication {
     /// rejects scraped samples from the buckets' former owners. After a failure only some shards
     /// may be fenced; a retry is harmless.
     pub async fn fence_former_scrape_owners(&self, fence: &Fence) -> Result<(), Failure> {
-        leader::fence_all_shards(&self.parts.local, fence).await
+        leader::fence_former_scrapers_on_all_shards(&self.parts.local, fence).await
     }
 
     /// Frees the space of deleted samples in this node's shards: flushes, rewrites pages and
@@ -537,7 +537,7 @@ fn build_tokio_runtime(name: &'static str, threads: usize) -> Result<Runtime, Re
 }
 
 /// Returns the display names of this node's groups, by replica id.
-pub(crate) fn group_names(
+pub(crate) fn raft_group_names_by_replica_id(
     cluster: Option<&Cluster>,
     node: NodeId,
     meta_replica: Option<u64>,

@@ -36,7 +36,7 @@ pub(super) struct MoveScheduler {
     /// The current set of eligible nodes and replication factor, and the monotonic time since which
     /// they are unchanged.
     stable_since: Option<(BalanceInputs, Duration)>,
-    /// The last time at which the cluster was found to be balanced.
+    /// The last time at which the replicas were found to be balanced over the nodes.
     last_balanced: Option<Duration>,
 }
 
@@ -57,12 +57,12 @@ impl MoveScheduler {
         let may_balance =
             cluster.supports_replica_moves() && self.is_ready_to_rebalance_replicas(context, cluster, now);
         if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
-            return placement_report::publish_shards_waiting_for_space(context, &[]).await;
+            return placement_report::store_shards_waiting_for_disk_space(context, &[]).await;
         }
 
         let mut layout = collect_replica_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::hide_sizes_or_zones_from_placement(&context.log, &mut layout);
+        crate::raft::seeded_bugs::seeded_bug_ignore_sizes_or_zones_in_placement(&context.log, &mut layout);
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
             return context.commit_meta_command(&command).await.map(|_| ());
         }
@@ -72,7 +72,7 @@ impl MoveScheduler {
         } else {
             Vec::new()
         };
-        placement_report::publish_shards_waiting_for_space(context, &layout.shards_waiting_for_space())
+        placement_report::store_shards_waiting_for_disk_space(context, &layout.shards_waiting_for_space())
             .await?;
         if changes.is_empty() {
             let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
@@ -204,7 +204,7 @@ async fn start_replica_moves(
     cluster: &Cluster,
     changes: &[ReplicaChange],
 ) -> Result<bool, Failure> {
-    let Some(command) = meta::start_replica_changes(cluster, changes) else { return Ok(false) };
+    let Some(command) = meta::build_command_to_start_replica_changes(cluster, changes) else { return Ok(false) };
     let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.display_name(node));
     for ReplicaChange { shard, from, to } in changes {
         tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
@@ -214,7 +214,7 @@ async fn start_replica_moves(
     Ok(is_started)
 }
 
-fn concurrent_change_error() -> Failure {
+fn concurrent_cluster_state_change_error() -> Failure {
     Failure::unavailable("the cluster state is being changed concurrently; try again", RETRY_AFTER)
 }
 
@@ -274,8 +274,9 @@ pub(crate) async fn move_replica(
             return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER));
         }
 
-        // An administrator has chosen the destination node, so it only has to stay within its space
-        // limit, without the usual headroom.
+        // An administrator has chosen the destination node of this replica move, so the replica
+        // only has to fit within the node's space limit, without the free space that automatic
+        // moves leave.
         if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
             target.headroom = 0.0;
         }
@@ -291,7 +292,7 @@ pub(crate) async fn move_replica(
             return Ok(());
         }
     }
-    Err(concurrent_change_error())
+    Err(concurrent_cluster_state_change_error())
 }
 
 /// Marks a node as drained, so that its replicas move away, or lets it hold replicas again.
@@ -327,7 +328,7 @@ pub(crate) async fn set_node_drained(
             return Ok(());
         }
     }
-    Err(concurrent_change_error())
+    Err(concurrent_cluster_state_change_error())
 }
 
 /// Starts rebalancing and returns the moves that start now. With `dry_run`, changes nothing and
@@ -355,7 +356,7 @@ pub(crate) async fn rebalance_replicas(
             return Ok(moves);
         }
     }
-    Err(concurrent_change_error())
+    Err(concurrent_cluster_state_change_error())
 }
 
 #[cfg(test)]
@@ -365,11 +366,11 @@ mod tests {
 
     use super::*;
     use crate::context::transfers::IncomingSnapshot;
-    use crate::meta::tests::test_cluster;
+    use crate::meta::tests::build_test_cluster_state;
 
     #[test]
     fn move_is_reported_until_the_old_replica_is_removed() {
-        let mut cluster = test_cluster(4, 3);
+        let mut cluster = build_test_cluster_state(4, 3);
         let statuses = |is_voter: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
             let status_of = |node: NodeId| {
                 let mut status = NodeStatus::default();

@@ -18,8 +18,8 @@ use storage::{IncomingState, Store, Subject};
 
 use super::recover_offline::build_raft_state_with_voters;
 use crate::ReplicationError;
-use crate::data_dir::{MembershipState, random_id};
-use crate::maintenance::retention_record::build_size_limit_suspension_write;
+use crate::data_dir::{MembershipState, random_nonzero_id};
+use crate::maintenance::retention_record::build_write_suspending_size_based_retention;
 use crate::meta::Cluster;
 use crate::meta::members::{Member, NodeFacts};
 use crate::meta::restored::RestoredCluster;
@@ -31,7 +31,7 @@ use crate::raft::target::Target;
 const SEGMENT_BYTES: u64 = 1 << 20;
 const MAX_PARTS: u32 = 1000;
 
-/// Where the state of a shard of the new node comes from.
+/// Where a node that is being restored from a snapshot or backup gets a shard's data.
 pub(super) enum ShardLocation {
     /// The shard's state is already in the local database, stored under this replica id.
     Local(ReplicaId),
@@ -47,7 +47,8 @@ pub struct RestorePart {
 }
 
 impl RestorePart {
-    /// Creates the restore part `number` of `count`. Numbers start at 1.
+    /// Identifies data directory `number` of the `count` directories over which a restore spreads
+    /// the shards. Numbers start at 1.
     pub fn new(number: u32, count: u32) -> Result<Self, String> {
         if !(1..=count).contains(&number) || count > MAX_PARTS {
             return Err(format!("expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"));
@@ -116,7 +117,7 @@ impl NewNode<'_> {
         let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
         let (start, mark) = build_raft_state_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
         let mut writes = cluster.restored_cluster_metadata_writes(self.original);
-        writes.extend(build_size_limit_suspension_write(store.meta_table())?);
+        writes.extend(build_write_suspending_size_based_retention(store.meta_table())?);
         store.meta_table().apply_writes(LogIndex(start.index), &writes, &mark)?;
         let mut logs = vec![(ReplicaId(member.meta_replica), start)];
 
@@ -146,7 +147,7 @@ impl NewNode<'_> {
         // another backup, or with other options, belong to another cluster and are rejected as
         // peers.
         let id = match count {
-            1 => random_id(),
+            1 => random_nonzero_id(),
             _ => hash_to_nonzero_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
         };
 
@@ -189,7 +190,8 @@ fn hash_to_nonzero_id(inputs: &[u64]) -> u64 {
     hasher.finish().max(1)
 }
 
-/// Creates a WAL in which each replica's log begins after the given entry.
+/// Creates a WAL with an empty Raft log for each replica in `logs`, which continues after the log
+/// id given for that replica.
 fn create_wal(dir: &Path, logs: &[(ReplicaId, LogId)]) -> Result<(), ReplicationError> {
     let files = DiskFiles::new(&dir.join("log"))
         .map_err(ReplicationError::io(dir.display().to_string(), "create WAL"))?;

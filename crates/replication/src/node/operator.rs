@@ -51,7 +51,7 @@ impl Operator {
         }
     }
 
-    async fn apply_setting_changes(&self, changes: &[(String, String)]) -> Result<(), Failure> {
+    async fn commit_cluster_setting_changes(&self, changes: &[(String, String)]) -> Result<(), Failure> {
         let context = &self.0.parts.context;
         let (attempts, delay) = RETRY_POLICY;
         for _ in 0..attempts {
@@ -78,7 +78,7 @@ impl ClusterView for Operator {
     }
 
     fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { self.apply_setting_changes(&changes).await })
+        Box::pin(async move { self.commit_cluster_setting_changes(&changes).await })
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {

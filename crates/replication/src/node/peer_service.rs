@@ -77,9 +77,9 @@ impl LocalShards {
 
                 let is_deferred = group.lazy_commit.try_defer_commit_notification(&mut request);
                 let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-                // Do not record a commit index that this replica defers applying: bounded-staleness
-                // reads wait for the recorded index to be applied, even if the leader is never
-                // heard from again.
+                // If this follower defers applying the leader's commit index, do not record that
+                // index. Bounded-staleness reads wait until the recorded index is applied, so they
+                // would hang if the leader were never heard from again.
                 if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.context.last_contact.record_leader_contact(replica, LogIndex(committed));
                 }
@@ -101,8 +101,8 @@ impl LocalShards {
                 let response = raft.handle_transfer_leader(request).await;
                 response.map(RaftResponse::Transfer).map_err(|error| failed(&error))
             }
-            // Ignore the snapshot's metadata: the fetched state carries its own position, which may
-            // be newer.
+            // Ignore the metadata in the Raft snapshot message: the snapshot is fetched separately
+            // and carries its own log position, which may be newer.
             Message::Snapshot { vote, meta: _ } => {
                 group.wake_from_hibernation();
                 catch_up::fetch_and_install_snapshot(self, &group, from, vote)
@@ -245,7 +245,7 @@ impl PeerService for PeerHandler {
         Box::pin(async move {
             match FileRequest::decode(&descriptor) {
                 Some(request) => request.serve_day_file(&self.node_components_unless_stopping()?.context),
-                None => catch_up::serve_snapshot(&self.node_components_unless_stopping()?.local, &descriptor),
+                None => catch_up::serve_raft_snapshot_request(&self.node_components_unless_stopping()?.local, &descriptor),
             }
         })
     }

@@ -1,4 +1,5 @@
-//! Reconciles the members, voters and leaders of the groups that this node leads with the meta state.
+//! Changes the members, voters and leaders of the Raft groups that this node leads to match the
+//! desired cluster state in the meta group.
 //!
 //! Level-triggered: every half second a group's leader compares the group with the meta state and
 //! makes one change. The meta group's leader also places missing replicas and schedules moves
@@ -25,12 +26,13 @@ use crate::node::moves::MoveScheduler;
 use crate::raft::group::Group;
 use crate::raft::types::Peer;
 use crate::shard::LocalShards;
-use crate::shard::leader::transfer_leadership;
+use crate::shard::leader::transfer_shard_leadership;
 
-/// The interval between two reconciliation rounds.
+/// The interval at which the membership of the Raft groups is reconciled with the desired cluster
+/// state.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of consecutive rounds in which a node must be unreachable before it is removed or
-/// marked as lost.
+/// The number of consecutive periodic checks in which a node must be unreachable before it is
+/// removed from the cluster or marked as lost.
 const UNREACHABLE_ROUNDS: u32 = 4;
 /// The minimum interval between two leadership transfers that this node makes for balance.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,14 +57,14 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
             }
             if local.context.disk_guard.is_full() && local.context.leads_any_group() {
                 let eligible = local.replicas_eligible_to_lead(true).await;
-                transfer_leaderships(&local.context, |replica| eligible.contains(&replica)).await;
+                transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica)).await;
             }
 
             let Some(cluster) = local.context.cluster.load_full() else { continue };
             unreachable_rounds =
-                count_unreachable_rounds_per_node(&local.context, &cluster, &unreachable_rounds);
+                count_consecutive_unreachable_checks_per_node(&local.context, &cluster, &unreachable_rounds);
             if let Err(failure) =
-                reconcile_locally_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover).await
+                reconcile_membership_of_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover).await
             {
                 tracing::info!(error = %failure, "a Raft group does not match the cluster state yet");
             }
@@ -71,7 +73,7 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
             if now.saturating_sub(last_balanced) >= BALANCE_INTERVAL {
                 last_balanced = now;
                 if !local.context.disk_guard.is_full()
-                    && let Err(failure) = balance_leadership(&local).await
+                    && let Err(failure) = rebalance_shard_leadership_across_nodes(&local).await
                 {
                     tracing::info!(error = %failure, "failed to transfer leadership");
                 }
@@ -80,9 +82,10 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
     });
 }
 
-/// Counts for each member the consecutive rounds in which it has been unreachable for too long.
-/// Counting rounds lets a process that was frozen hear from its peers before it acts.
-fn count_unreachable_rounds_per_node(
+/// Counts for each cluster member the consecutive checks in which it has been unreachable for
+/// longer than its timeout. Requiring several checks keeps this process from declaring peers lost
+/// right after it was frozen itself.
+fn count_consecutive_unreachable_checks_per_node(
     context: &Context,
     cluster: &Cluster,
     previous: &BTreeMap<NodeId, u32>,
@@ -99,7 +102,7 @@ fn count_unreachable_rounds_per_node(
         .collect()
 }
 
-async fn reconcile_locally_led_raft_groups(
+async fn reconcile_membership_of_led_raft_groups(
     local: &LocalShards,
     cluster: &Cluster,
     unreachable_rounds: &BTreeMap<NodeId, u32>,
@@ -115,9 +118,9 @@ async fn reconcile_locally_led_raft_groups(
             .collect();
         let current_voters: BTreeSet<NodeId> =
             meta.membership().voter_ids().filter_map(|id| cluster.node_of_replica(ReplicaId(id))).collect();
-        let voters = voters(cluster, &current_voters);
+        let voters = choose_meta_raft_group_voters(cluster, &current_voters);
         let voters = voters.iter().map(|node| cluster.members[node].meta_replica).collect();
-        reconcile_membership(local, cluster, &meta, &members, &voters).await?;
+        reconcile_raft_group_membership(local, cluster, &meta, &members, &voters).await?;
 
         for (node, _) in unreachable_rounds.iter().filter(|(_, count)| **count >= UNREACHABLE_ROUNDS) {
             let member = &cluster.members[node];
@@ -143,7 +146,7 @@ async fn reconcile_locally_led_raft_groups(
             .collect();
         Some(async move {
             let voters = replicas.keys().copied().collect();
-            reconcile_membership(local, cluster, &group, &replicas, &voters).await?;
+            reconcile_raft_group_membership(local, cluster, &group, &replicas, &voters).await?;
             let leaving = cluster.replicas[&shard].iter().filter(|(_, placed)| placed.leaving);
             finish_replica_removals(context, shard, &group, leaving.map(|(id, placed)| (*id, *placed))).await
         })
@@ -153,7 +156,7 @@ async fn reconcile_locally_led_raft_groups(
 
 /// Chooses the voters of the meta group. Lost nodes are left out as long as enough other nodes
 /// remain.
-fn voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+fn choose_meta_raft_group_voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let all_sites = cluster.nodes_eligible_for_replicas();
     let live_sites: Vec<_> =
         all_sites.iter().filter(|site| !cluster.lost.contains(&site.node)).cloned().collect();
@@ -162,8 +165,8 @@ fn voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<Node
     if from_live.len() < from_all.len() { from_all } else { from_live }
 }
 
-/// Deletes from the cluster state the leaving replicas that their Raft group has already removed.
-/// Their nodes then delete the data.
+/// Deletes from the cluster state the replicas that are marked for removal and are no longer
+/// members of their Raft group. Their nodes then delete the data.
 async fn finish_replica_removals(
     context: &Context,
     shard: ShardId,
@@ -179,7 +182,7 @@ async fn finish_replica_removals(
 }
 
 /// Makes one membership change that brings `group` closer to the desired `members` and `voters`.
-async fn reconcile_membership(
+async fn reconcile_raft_group_membership(
     local: &LocalShards,
     cluster: &Cluster,
     group: &Group,
@@ -210,7 +213,7 @@ async fn reconcile_membership(
             .filter(|id| !current_voters.contains(id))
             .all(|id| group.is_follower_caught_up(*id));
         if are_caught_up && !voters.contains(&group.id.0) {
-            return step_down(local, group, &current_voters, voters).await;
+            return transfer_raft_leadership_to_new_voter(local, group, &current_voters, voters).await;
         }
         if are_caught_up {
             tracing::info!(group = %group.name, nodes = node_names(voters), "changing the voters");
@@ -228,17 +231,17 @@ async fn reconcile_membership(
     Ok(())
 }
 
-/// Transfers leadership from this replica, which is about to lose its vote, to one of `voters`. The
-/// new leader then changes the voters.
-async fn step_down(
+/// Transfers Raft leadership from this replica, which will no longer be a voter, to one of the
+/// desired `voters`. The new leader then changes the group's voters.
+async fn transfer_raft_leadership_to_new_voter(
     local: &LocalShards,
     group: &Group,
     current_voters: &BTreeSet<u64>,
     voters: &BTreeSet<u64>,
 ) -> Result<(), Failure> {
     if voters.is_disjoint(current_voters) {
-        // None of the new voters has a vote yet, so none can become the leader. First make them
-        // voters alongside this replica.
+        // None of the desired voters is a Raft voter yet, so none can become the leader. First make
+        // them voters alongside this replica.
         return group.change_voters(voters | &BTreeSet::from([group.id.0])).await;
     }
     let eligible = local.replicas_eligible_to_lead(true).await;
@@ -251,7 +254,7 @@ async fn step_down(
 
 /// Transfers the leadership of one shard if this node leads more shards than another node that
 /// could lead it.
-async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
+async fn rebalance_shard_leadership_across_nodes(local: &LocalShards) -> Result<(), Failure> {
     let context = &local.context;
     if local.connectivity.is_poorly_connected() {
         // A poorly connected node already transfers its leaderships to better connected ones, which
@@ -301,7 +304,7 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
 
     let Some((shard, to)) = next_leadership_transfer(context.node, &led, &load) else { return Ok(()) };
     tracing::info!(shard = shard.0, to = context.node_name(to), "transferring leadership for balance");
-    match transfer_leadership(local, shard, to).await? {
+    match transfer_shard_leadership(local, shard, to).await? {
         Response::Rejected(reason) => Err(Failure::unavailable(reason, RETRY_AFTER)),
         _ => Ok(()),
     }
@@ -316,12 +319,12 @@ pub(crate) async fn transfer_all_leaderships(local: &LocalShards) {
         return;
     }
     let eligible = local.replicas_eligible_to_lead(false).await;
-    transfer_leaderships(&local.context, |replica| eligible.contains(&replica)).await;
+    transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica)).await;
 }
 
 /// Transfers each of this node's leaderships for which there is a successor that satisfies
 /// `is_eligible`.
-async fn transfer_leaderships(context: &Context, is_eligible: impl Fn(u64) -> bool) {
+async fn transfer_raft_leaderships_to_eligible_replicas(context: &Context, is_eligible: impl Fn(u64) -> bool) {
     let groups: Vec<Arc<Group>> = context.groups.read().values().cloned().collect();
     let led = groups.iter().filter_map(|group| Some((group, group.choose_successor(&is_eligible)?)));
     let transfers = led.map(|(group, to)| async move {

@@ -1,8 +1,9 @@
 //! Disaster recovery: on an operator's request, turns a node whose peers are lost into a cluster of its own.
 //!
-//! The node treats its whole log as committed and becomes the only member of a cluster with a new id. An entry that was
-//! never proposed makes it the only voter of each group, as in a snapshot ([`super::snapshot`]). It and the nodes of the old
-//! cluster reject each other, so the two histories never mix. Data that only the others had is lost.
+//! The node treats its whole Raft log as committed and becomes the only member of a cluster with a
+//! new id. A locally constructed membership entry makes it the only voter of each Raft group, as in
+//! a snapshot ([`super::snapshot`]). It and the nodes of the old cluster reject each other, so the
+//! two histories never mix. Data that only the others had is lost.
 //!
 //! Recovery works in place. A marker file prevents a node from starting in the directory until recovery has run to its end.
 
@@ -15,7 +16,7 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogId, Vote, Wal};
 use storage::{Store, StoreConfig};
 
-use crate::data_dir::{DataDir, Identity, MembershipState, random_id};
+use crate::data_dir::{DataDir, Identity, MembershipState, random_nonzero_id};
 use crate::meta::members::NodeFacts;
 use crate::meta::{self, Cluster};
 use crate::raft::apply::{ApplyJob, ApplyPool};
@@ -25,7 +26,7 @@ use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, StoredMembership};
 use crate::{Replication, ReplicationConfig, ReplicationError};
 
-/// The number of log bytes that are read and applied in one batch.
+/// The number of bytes of the Raft log that recovery reads and applies in one batch.
 const READ_BYTES: usize = 1 << 20;
 
 impl Replication {
@@ -52,7 +53,7 @@ impl Replication {
 
         let pool = ApplyPool::start(1)?;
         let meta = Target::Meta(Arc::clone(&store));
-        replay_log(&log, &pool, &meta, meta_replica, "the meta group")?;
+        apply_unapplied_raft_log_entries(&log, &pool, &meta, meta_replica, "the meta group")?;
         let cluster = meta::read_cluster_state(store.meta_table())?
             .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
         if cluster.members.len() == 1 && !data_dir.is_recovering()? {
@@ -61,7 +62,7 @@ impl Replication {
 
         data_dir.set_recovering(true)?;
         let (mut report, survivors) =
-            replay_shards(&data_dir, &identity, &cluster, &store, &log, &pool, meta_replica)?;
+            replay_raft_logs_of_local_shards(&data_dir, &identity, &cluster, &store, &log, &pool, meta_replica)?;
         create_single_node_cluster(&identity, &cluster, &store, &log, survivors, meta_replica, &data_dir)?;
         pool.stop();
         log.close()?;
@@ -101,9 +102,9 @@ struct RecoveredShard {
     replica: Option<ReplicaId>,
 }
 
-/// Replays the whole log of each local shard. Returns the lines for the report, and all shards with
-/// their surviving replicas.
-fn replay_shards(
+/// Replays the whole Raft log of each local shard. Returns the lines of the recovery report for the
+/// operator, and all shards with their surviving replicas.
+fn replay_raft_logs_of_local_shards(
     data_dir: &DataDir,
     identity: &Identity,
     cluster: &Cluster,
@@ -127,7 +128,7 @@ fn replay_shards(
         let mut survivor = RecoveredShard { shard, replica: None };
         if let Some(replica) = local_replicas.get(&shard) {
             let target = Target::Shard(store.get_or_open_shard(shard, *replica)?);
-            let uncommitted = replay_log(log, pool, &target, replica.0, &format!("shard {shard}"))?;
+            let uncommitted = apply_unapplied_raft_log_entries(log, pool, &target, replica.0, &format!("shard {shard}"))?;
             if target.last_applied_state()?.last.is_some() {
                 survivor.replica = Some(*replica);
             }
@@ -150,7 +151,7 @@ fn replay_shards(
 
 /// Applies the log entries that `target` has not applied yet. Returns how many of them were not
 /// known to be committed.
-fn replay_log(
+fn apply_unapplied_raft_log_entries(
     log: &Arc<Wal>,
     pool: &ApplyPool,
     target: &Target,
@@ -191,7 +192,8 @@ fn replay_log(
     Ok(last.saturating_sub(committed_index.max(first.saturating_sub(1))))
 }
 
-/// Makes this node the only member of a new cluster, and its replicas the only ones of their groups.
+/// Makes this node the only member of a new cluster, and each of its replicas the only member of
+/// its Raft group.
 fn create_single_node_cluster(
     identity: &Identity,
     cluster: &Cluster,
@@ -201,8 +203,8 @@ fn create_single_node_cluster(
     meta_replica: u64,
     data_dir: &DataDir,
 ) -> Result<(), ReplicationError> {
-    let node = NodeId(random_id());
-    let cluster_id = random_id();
+    let node = NodeId(random_nonzero_id());
+    let cluster_id = random_nonzero_id();
     let mut next_replica = cluster.next_replica;
     let mut replicas = BTreeMap::new();
     let mut log_starts = Vec::new();
@@ -243,9 +245,9 @@ fn create_single_node_cluster(
     data_dir.set_identity(Identity { node, membership: membership_state, ..identity.clone() })
 }
 
-/// Builds the membership entry that follows the last applied entry of `target` and makes `replica`
-/// the only voter. Returns its log id and the encoded [`AppliedMark`] that results from applying
-/// it.
+/// Builds a Raft membership entry that makes `replica` the only voter and follows the last entry
+/// applied to the state machine `target`. Returns its log id and the encoded [`AppliedMark`] (last
+/// log id and membership) after applying it.
 fn build_raft_state_with_sole_voter(
     target: &Target,
     replica: ReplicaId,
@@ -254,8 +256,9 @@ fn build_raft_state_with_sole_voter(
     build_raft_state_with_voters(target, [(replica, node)])
 }
 
-/// Builds the membership entry that follows the last applied entry of `target` and sets its
-/// `voters`. Returns its log id and the encoded [`AppliedMark`] that results from applying it.
+/// Builds a Raft membership entry with these `voters` that follows the last entry applied to the
+/// state machine `target`. Returns its log id and the encoded [`AppliedMark`] (last log id and
+/// membership) after applying it.
 pub(super) fn build_raft_state_with_voters(
     target: &Target,
     voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,

@@ -26,7 +26,7 @@ use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
 use crate::node::Replication;
 use crate::shard::placement_report::format_shard_list;
-use assess::{Assessment, assess_group_for_recovery, log_position};
+use assess::{Assessment, assess_group_for_recovery, last_raft_log_term_and_index};
 
 /// How long a recovery retries steps that fail for a transient reason.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -135,7 +135,7 @@ async fn resolve_lost_node_ids(
     Ok(lost)
 }
 
-fn group_name(group: Subject) -> String {
+fn raft_group_display_name(group: Subject) -> String {
     match group {
         Subject::Meta => "the meta group".to_owned(),
         Subject::Shard(shard) => format!("shard {shard}"),
@@ -156,7 +156,7 @@ impl Recovery {
         for group in
             [Subject::Meta].into_iter().chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
         {
-            let name = group_name(group);
+            let name = raft_group_display_name(group);
             match assess_group_for_recovery(logs, group) {
                 Assessment::HasQuorum => {}
                 Assessment::RecoverFrom(log) => lines.push(format!(
@@ -232,28 +232,29 @@ impl Recovery {
         self.send_request(best.node, RecoveryRequest::Promote(best.clone())).await?;
         Ok(format!(
             "{} continues from node {} at log entry {}; any later writes are lost",
-            group_name(best.group),
+            raft_group_display_name(best.group),
             self.membership.context.node_name(best.node),
             best.last.index
         ))
     }
 
-    /// Fails if a stateless node has a newer meta log than `best`, the log chosen for the recovery.
-    /// Such a node cannot lead the meta group, and must not keep entries that the recovery
-    /// discards.
+    /// Fails if a stateless node (one without the `store` role) has a newer Raft log of the meta
+    /// group than `best`, the log chosen for the recovery. Such a node cannot lead the meta group,
+    /// and must not keep entries that the recovery discards.
     async fn reject_stateless_nodes_with_newer_log(
         &self,
         cluster: &Cluster,
         best: &ReplicaLog,
     ) -> Result<(), Failure> {
         for (node, member) in cluster.members.iter().filter(|(_, member)| !member.is_storage_node()) {
-            // A stopped stateless node does not matter: it is a new member at its next start.
+            // Skip a stateless node that is stopped: it keeps no Raft log, and joins as a new
+            // member at its next start.
             if self.membership.local.request_node_status(*node).await.is_some()
                 && self
                     .fetch_replica_logs(*node, &[])
                     .await?
                     .iter()
-                    .any(|log| log_position(log) > log_position(best))
+                    .any(|log| last_raft_log_term_and_index(log) > last_raft_log_term_and_index(best))
             {
                 return Err(Failure::invalid(format!(
                     "stateless node {} has newer cluster state than the storage nodes: stop it during the recovery",

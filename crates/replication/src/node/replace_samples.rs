@@ -1,10 +1,11 @@
-//! Replaces stored samples by enclosing a write in a begin and an end log entry;
-//! `storage/src/shard/replacement.rs` describes these entries.
+//! Replaces the stored samples of series: a Raft log entry that begins the replacement is followed
+//! by the write of the new samples and by an entry that ends it. `storage/src/shard/replacement.rs`
+//! describes these entries.
 
 use model::{Failure, Labels, ShardId, TenantId, TimeRange};
 
 use super::Replication;
-use crate::data_dir::random_id;
+use crate::data_dir::random_nonzero_id;
 use crate::messages::{Replacement, Request};
 use crate::shard::leader::route_request_to_shard_leader;
 
@@ -26,7 +27,7 @@ impl Replication {
         write: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let local = &self.parts.local;
-        let id = random_id();
+        let id = random_nonzero_id();
         let replacement = Replacement { id, tenant: tenant.clone(), series, range };
         route_request_to_shard_leader(local, shard, &Request::BeginReplacement { shard, replacement })
             .await?;

@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::membership::{self, Membership};
 use crate::raft::group::Group;
 use crate::raft::target::Target;
-use crate::shard::restarts::{BACKOFF_RANGE, COMMIT_STALL_TIMEOUT, restart_backoff};
+use crate::shard::restarts::{BACKOFF_RANGE, COMMIT_STALL_TIMEOUT, replica_restart_backoff};
 use crate::shard::start::{serve_replica_when_caught_up, start_replica};
 use crate::shard::{LocalShards, ShardState, catch_up};
 
@@ -34,7 +34,7 @@ const ELECTION_BACKOFF_HEARTBEATS: u32 = 25;
 /// Spawns the task that restarts stopped replicas until the node stops. Only the first call on a
 /// node has an effect.
 pub(crate) fn spawn_replica_supervisor(membership: &Arc<Membership>) {
-    if !membership.local.restarts.try_claim_monitor_task() {
+    if !membership.local.restarts.claim_start_of_stopped_replica_monitor() {
         return;
     }
     let membership = Arc::clone(membership);
@@ -81,11 +81,11 @@ fn restart_failed_replicas(membership: &Arc<Membership>) {
             None => continue,
         };
 
-        let Some(attempts) = membership.local.restarts.begin_restart(group.id.0, now) else { continue };
+        let Some(attempts) = membership.local.restarts.begin_replica_restart(group.id.0, now) else { continue };
         let membership = Arc::clone(membership);
         membership.context.raft.data_runtime.clone().spawn(async move {
-            restart_with_backoff(&membership, &group, &reason, attempts, delay_election).await;
-            membership.local.restarts.end_restart(group.id.0, membership.context.clock.monotonic_time());
+            restart_replica_with_backoff(&membership, &group, &reason, attempts, delay_election).await;
+            membership.local.restarts.end_replica_restart(group.id.0, membership.context.clock.monotonic_time());
         });
     }
 }
@@ -94,7 +94,7 @@ impl Context {
     /// Returns the commit index of a local leader that has uncommitted entries although a quorum
     /// responds. Returns `None` otherwise, or if another leader could not commit them either.
     fn stalled_commit_index(&self, group: &Group) -> Option<u64> {
-        let committed = group.commit_index_if_pending()?;
+        let committed = group.commit_index_if_entries_await_commit()?;
         let is_sole_voter = group.membership().voter_ids().count() < 2;
         // If the members lack disk space, no other leader could commit either.
         let lacks_space = match group.state_machine() {
@@ -106,7 +106,7 @@ impl Context {
 }
 
 /// Restarts a replica that has stopped or is a stalled leader, retrying with backoff.
-async fn restart_with_backoff(
+async fn restart_replica_with_backoff(
     membership: &Arc<Membership>,
     group: &Arc<Group>,
     reason: &str,
@@ -115,7 +115,7 @@ async fn restart_with_backoff(
 ) {
     let context = &membership.context;
     let name = &group.name;
-    let mut backoff = restart_backoff(attempts);
+    let mut backoff = replica_restart_backoff(attempts);
     if group.membership().voter_ids().count() > 1 {
         // Wait long enough for another leader to be elected: a replica that restarted sooner would
         // resume the leadership recorded in its saved vote.
@@ -142,7 +142,7 @@ async fn restart_with_backoff(
 
     loop {
         tokio::time::sleep(backoff).await;
-        let is_stopping = context.stopping.load(Ordering::Relaxed) || context.storage_failure().is_some();
+        let is_stopping = context.stopping.load(Ordering::Relaxed) || context.fatal_storage_error().is_some();
         if is_stopping || context.is_replica_removed(ReplicaId(group.id.0)) {
             return;
         }
@@ -203,12 +203,12 @@ pub(super) async fn restart_replica(
             reloaded.map_err(failed)??;
             let (group, opened) = start_replica(&membership.local, id, replica, None).await?;
             if membership.local.quarantine.contains(group_id.0) {
-                // A quarantined replica must not serve yet; its repair continues with the restarted
-                // group.
+                // A replica that is quarantined for corruption must not serve requests yet; its
+                // repair continues with the restarted Raft group.
                 return Ok(());
             }
 
-            suspend_campaigning(&membership.context, &group, delay_election);
+            temporarily_disable_raft_elections(&membership.context, &group, delay_election);
             membership.local.set_shard_state(id, ShardState::Starting);
             let local = Arc::clone(&membership.local);
             // Wait for the catch-up in the background, because it may depend on other nodes. The
@@ -223,13 +223,13 @@ pub(super) async fn restart_replica(
             let replica = ReplicaId(group_id.0);
             let context = Arc::clone(&membership.context);
             let finish =
-                move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, replica);
+                move || catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, replica);
             membership.context.raft.pool.run_blocking(finish).await.map_err(failed)??;
 
             let target = Target::Meta(store);
             let group =
                 Group::start(&membership.context.raft, old.name.clone(), group_id, target, None).await?;
-            suspend_campaigning(&membership.context, &group, delay_election);
+            temporarily_disable_raft_elections(&membership.context, &group, delay_election);
             membership.context.groups.write().insert(group_id.0, Arc::clone(&group));
             membership.context.meta.store(Some(Arc::clone(&group)));
 
@@ -256,15 +256,15 @@ async fn apply_cluster_state_changes_with_retry(membership: &Arc<Membership>, me
         if meta.has_stopped() {
             return;
         }
-        tracing::error!(%error, again_in = ?restart_backoff(attempts), "failed to apply the cluster state");
-        tokio::time::sleep(restart_backoff(attempts)).await;
+        tracing::error!(%error, again_in = ?replica_restart_backoff(attempts), "failed to apply the cluster state");
+        tokio::time::sleep(replica_restart_backoff(attempts)).await;
         attempts += 1;
     }
 }
 
 /// Keeps a restarted replica from starting elections for [`ELECTION_BACKOFF_HEARTBEATS`] heartbeat
 /// intervals, if `delay_election` is set.
-fn suspend_campaigning(context: &Context, group: &Arc<Group>, delay_election: bool) {
+fn temporarily_disable_raft_elections(context: &Context, group: &Arc<Group>, delay_election: bool) {
     if !delay_election {
         return;
     }

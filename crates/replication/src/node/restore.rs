@@ -13,7 +13,7 @@ use super::Replication;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
 use crate::data_dir::{
-    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_dir, restrict_to_owner, write_identity,
+    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, restrict_to_owner, write_identity_to_node_file,
 };
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
@@ -41,13 +41,13 @@ impl RestoreDir {
         }
 
         restrict_to_owner(dir)?;
-        let restore = Self { dir: dir.to_owned(), _lock: lock_dir(dir)? };
+        let restore = Self { dir: dir.to_owned(), _lock: lock_data_dir(dir)? };
         fs::create_dir_all(dir.join(RESTORING)).map_err(failed())?;
         Ok(restore)
     }
 
     /// Whether `dir` belongs to a node, and holds no incomplete restore.
-    pub fn is_in_use(dir: &Path) -> bool {
+    pub fn holds_existing_node_data(dir: &Path) -> bool {
         dir.join("NODE").is_file() && !dir.join(RESTORING).is_dir()
     }
 
@@ -88,7 +88,7 @@ impl RestoreDir {
 
         let (node, membership_state) =
             NewNode { original: &cluster, member, part, mode, shards }.create_data_dir(dir, store)?;
-        write_identity(
+        write_identity_to_node_file(
             dir,
             &Identity {
                 cluster_name: cluster.name,
@@ -114,7 +114,8 @@ impl Replication {
         match read_stored_cluster_settings(&context.store) {
             Ok(settings) => settings?.restore_mode(),
             Err(error) => {
-                // Log only once: every write calls this until the cluster state is repaired.
+                // Log the error only once, because every write gets here until the stored cluster
+                // settings are repaired.
                 static LOGGED: Once = Once::new();
                 LOGGED.call_once(|| {
                     tracing::warn!(%error, "failed to read the cluster settings; assuming that this is no restored cluster until they are repaired");

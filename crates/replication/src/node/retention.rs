@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use model::{Failure, TenantId};
 use storage::SelectorTable;
 
-use crate::maintenance::retention::{PERSIST_INTERVAL, RetentionHorizon, duration_ms};
+use crate::maintenance::retention::{PERSIST_INTERVAL, RetentionHorizon, duration_to_saturating_ms};
 use crate::maintenance::retention_state::JITTER_MS;
 use crate::maintenance::{retention_record, retention_report};
-use crate::meta::members::{published_node_config, retention_rules_fingerprint_setting};
+use crate::meta::members::{build_node_config_for_member_record, retention_rules_fingerprint_setting};
 use crate::meta::settings::format_retention;
 use crate::node::Replication;
 
@@ -22,7 +22,7 @@ impl Replication {
         requested: BTreeMap<String, String>,
         retention_rules: SelectorTable,
     ) {
-        let mut requested = published_node_config(&self.parts.context.config, requested);
+        let mut requested = build_node_config_for_member_record(&self.parts.context.config, requested);
         requested.extend(retention_rules_fingerprint_setting(&retention_rules));
         *self.parts.context.retention_rules.lock() = retention_rules;
         let mut current = self.parts.context.published_settings.lock();
@@ -72,21 +72,21 @@ impl Replication {
 
     /// Returns the oldest timestamp that retention currently keeps, and the time of the cluster's
     /// last retention check.
-    pub fn retention_horizon(&self) -> RetentionHorizon {
+    pub fn oldest_retained_time_and_check_time(&self) -> RetentionHorizon {
         let Some((_, state)) = retention_record::load_retention_record(&self.parts.context) else {
             return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
         };
-        // A stored retention time that is ahead of this node's clock may come from a wrong clock,
-        // which is detected within seconds. Enforce no minimum timestamp meanwhile, because
-        // rejected samples are lost for good. A time resumed from the stored state may be ahead by
-        // as much as [`RetentionState::resume_from_stored_retention_state`] allows.
+        // The stored time of the last retention check may be ahead of this node's clock because
+        // some clock is wrong, which is detected within seconds. Reject no samples as too old
+        // meanwhile, because they would be lost for good. The tolerance is as much as
+        // [`RetentionState::resume_from_stored_retention_state`] may add to the stored time.
         let is_plausible = state.now
             <= self
                 .parts
                 .context
                 .clock
                 .now_ms()
-                .saturating_add(duration_ms(PERSIST_INTERVAL) + 2 * JITTER_MS);
+                .saturating_add(duration_to_saturating_ms(PERSIST_INTERVAL) + 2 * JITTER_MS);
         RetentionHorizon {
             floor: if is_plausible { state.retention_floor() } else { i64::MIN },
             now: state.now,

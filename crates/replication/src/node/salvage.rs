@@ -16,7 +16,7 @@ use crate::ReplicationError;
 use crate::config::ReplicationConfig;
 use crate::data_dir::{DataDir, Identity};
 use crate::meta::{self, Cluster};
-use crate::node::group_names;
+use crate::node::raft_group_names_by_replica_id;
 use crate::raft::encoding::AppliedMark;
 use crate::raft::log_store::to_wal_log_id;
 use crate::raft::target::Target;
@@ -65,7 +65,8 @@ fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, Re
 
 pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
     let dir = &config.data_dir;
-    // Check for the NODE file before opening the directory, because opening would create it.
+    // Check for the node identity file `NODE` before opening the data directory, because opening
+    // would create the file.
     if !dir.join("NODE").is_file() {
         let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
         return Err(ReplicationError::Rejected { dir: dir.display().to_string(), reason });
@@ -83,7 +84,7 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
     let identity = data_dir.identity();
     let cluster = meta::read_cluster_state(store.meta_table())?;
     let meta_replica = identity.meta_group_replica_id();
-    let names = group_names(cluster.as_ref(), identity.node, meta_replica);
+    let names = raft_group_names_by_replica_id(cluster.as_ref(), identity.node, meta_replica);
 
     let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
     let report = Wal::salvage(&files, config.log.clone(), &marks)?;

@@ -52,8 +52,8 @@ impl Replication {
             Ok(result) => result,
             Err(_) => {
                 self.shutdown_timed_out.store(true, Ordering::Relaxed);
-                // Leak a reference, because dropping the last one would block on the step that
-                // hangs.
+                // Leak a reference to the node's components, because dropping the last one would
+                // block on the shutdown step that hangs.
                 std::mem::forget(Arc::clone(&self.parts));
                 let reason = format!(
                     "{} did not finish within the total limit of {limit:.0?} and was abandoned; acknowledged writes are in the \

@@ -25,7 +25,7 @@ use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, random_id, remove_partial_snapshots, write_identity};
+use crate::data_dir::{Identity, random_nonzero_id, remove_partial_snapshots, write_identity_to_node_file};
 use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -62,13 +62,13 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
 
     // Name the snapshot as Prometheus does: a timestamp and a unique number.
     let now: String = time::format_rfc3339(context.clock.now_ms()).chars().take(19).collect();
-    let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random_id());
+    let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random_nonzero_id());
     let snapshots_dir = context.data_dir.snapshots_dir();
     remove_partial_snapshots(&snapshots_dir)?;
 
     let partial_dir = snapshots_dir.join(format!("{name}.part"));
     let final_dir = snapshots_dir.join(&name);
-    let result = build_snapshot(local, cluster, read_indexes, &partial_dir).await.and_then(|()| {
+    let result = build_cluster_snapshot(local, cluster, read_indexes, &partial_dir).await.and_then(|()| {
         std::fs::rename(&partial_dir, &final_dir)
             .and_then(|()| File::open(&snapshots_dir)?.sync_all())
             .map_err(ReplicationError::io(final_dir.display().to_string(), "rename snapshot"))?;
@@ -83,7 +83,7 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     Ok(name)
 }
 
-async fn build_snapshot(
+async fn build_cluster_snapshot(
     local: &Arc<LocalShards>,
     cluster: Arc<Cluster>,
     read_indexes: Vec<(ShardId, LogIndex)>,
@@ -116,19 +116,20 @@ async fn build_snapshot(
         }
     }
 
-    // Remote shards are fetched and then installed, so they temporarily need twice their size.
-    let size = estimate_remote_size(local, &remote_shards).await;
+    // The snapshots of remote shards are first downloaded and then copied into the database, so
+    // they temporarily need twice their size on disk.
+    let size = estimate_remote_shard_bytes(local, &remote_shards).await;
     local.context.disk_guard.check_disk_space_for(size.saturating_mul(2))?;
     for (shard, index) in remote_shards {
         let dir = partial_dir.join("incoming").join(shard.0.to_string());
-        locations.insert(shard, ShardLocation::Fetched(fetch_shard_state(local, shard, index, &dir).await?));
+        locations.insert(shard, ShardLocation::Fetched(fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?));
     }
 
     let task_local = Arc::clone(local);
     let dir = partial_dir.to_path_buf();
     let copied = local.context.raft.pool.run_blocking(move || {
         task_local.flush_all_shards()?;
-        write_snapshot_dir(&task_local.context, &cluster, locations, &dir)?;
+        write_snapshot_data_directory(&task_local.context, &cluster, locations, &dir)?;
         Ok::<_, Failure>(())
     });
     copied.await?
@@ -136,7 +137,7 @@ async fn build_snapshot(
 
 /// Estimates the total size of `shards` in bytes, by querying the nodes that they would be fetched
 /// from.
-async fn estimate_remote_size(local: &LocalShards, shards: &[(ShardId, LogIndex)]) -> u64 {
+async fn estimate_remote_shard_bytes(local: &LocalShards, shards: &[(ShardId, LogIndex)]) -> u64 {
     let mut by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
     for (shard, _) in shards {
         if let Some(node) = local.remote_replica_nodes(*shard).first() {
@@ -156,7 +157,7 @@ async fn estimate_remote_size(local: &LocalShards, shards: &[(ShardId, LogIndex)
 }
 
 /// Estimates the total size of the local replicas of `shards`, in bytes.
-pub(crate) fn estimate_local_size(context: &Context, shards: &[ShardId]) -> u64 {
+pub(crate) fn estimate_local_shard_bytes(context: &Context, shards: &[ShardId]) -> u64 {
     let running = context.running_shards();
     let requested = running.iter().filter(|(shard, _)| shards.contains(shard)).count() as u64;
     context.store.disk_bytes() * requested / (running.len() as u64).max(1)
@@ -164,7 +165,7 @@ pub(crate) fn estimate_local_size(context: &Context, shards: &[ShardId]) -> u64 
 
 /// Fetches a shard's state at or after `index` from any replica that has it, trying the leader
 /// first.
-async fn fetch_shard_state(
+async fn fetch_shard_snapshot_from_replica(
     local: &LocalShards,
     shard: ShardId,
     index: LogIndex,
@@ -173,7 +174,7 @@ async fn fetch_shard_state(
     let mut last_failure =
         Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY_AFTER);
     for node in local.remote_replica_nodes(shard) {
-        let fetched = catch_up::fetch_snapshot(
+        let fetched = catch_up::fetch_raft_snapshot_from_peer(
             &local.context,
             Subject::Shard(shard),
             &format!("shard {shard}"),
@@ -197,7 +198,7 @@ async fn fetch_shard_state(
     Err(last_failure)
 }
 
-fn write_snapshot_dir(
+fn write_snapshot_data_directory(
     context: &Context,
     cluster: &Cluster,
     locations: BTreeMap<ShardId, ShardLocation>,
@@ -205,7 +206,7 @@ fn write_snapshot_dir(
 ) -> Result<(), ReplicationError> {
     let failed = |action: &'static str| ReplicationError::io(dir.display().to_string(), action);
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
-    context.store.create_checkpoint(&dir.join("db"))?;
+    context.store.create_database_checkpoint(&dir.join("db"))?;
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
     verify_snapshot_has_day_files(&store, &locations)?;
 
@@ -218,7 +219,7 @@ fn write_snapshot_dir(
         shards: locations,
     }
     .create_data_dir(dir, store)?;
-    write_identity(
+    write_identity_to_node_file(
         dir,
         &Identity { node, membership: membership_state, ..context.data_dir.identity() },
         context.data_dir.data_format(),
@@ -231,8 +232,9 @@ fn write_snapshot_dir(
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
 }
 
-/// Fails if the copied `store` lacks a day file of a local shard. The database checkpoint does not
-/// detect that, because it links whichever files exist.
+/// Fails if the snapshot's `store` lacks a day file (a file with samples of one day) of a local
+/// shard. The RocksDB checkpoint that created `store` does not detect that, because it links
+/// whichever files exist.
 fn verify_snapshot_has_day_files(
     store: &Arc<Store>,
     locations: &BTreeMap<ShardId, ShardLocation>,

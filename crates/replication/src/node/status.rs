@@ -183,8 +183,8 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                     .iter()
                     .find(|(_, _, view)| view.is_some_and(|v| v.is_leader))
                     .map(|(_, node, _)| *node),
-                // Replicas that are leaving still count as ready voters until their replacements
-                // are ready.
+                // A replica that is being moved off its node still counts as a ready Raft voter
+                // until its replacement is ready, so a move is not reported as a missing replica.
                 missing: factor.saturating_sub(ready_voters),
                 replicas: replicas
                     .into_iter()

@@ -25,7 +25,7 @@ use crate::raft::types::{Applied, Proposal, RaftEntry, StoredMembership, Types};
 /// Committed entries, each with the responder, if any, that waits for the result of applying it.
 pub(crate) type Entries = VecDeque<(RaftEntry, Option<ApplyResponder<Types>>)>;
 
-/// Entries to apply to one state machine.
+/// Committed Raft log entries to apply to one state machine.
 pub(crate) struct ApplyJob {
     pub(crate) target: Target,
     pub(crate) mark: AppliedMark,
@@ -33,7 +33,7 @@ pub(crate) struct ApplyJob {
     pub(crate) done: tokio::sync::oneshot::Sender<Result<AppliedMark, ApplyFailure>>,
 }
 
-/// The error that stopped a job before all its entries were applied.
+/// The error that stopped a batch of committed Raft log entries from being applied completely.
 pub(crate) struct ApplyFailure {
     pub(crate) error: io::Error,
     /// If the disk was full, the last applied log id and membership, and the unapplied log entries,
@@ -57,7 +57,7 @@ impl ApplyPool {
             let (sender, receiver) = channel();
             let thread = std::thread::Builder::new()
                 .name(format!("apply-{thread_index}"))
-                .spawn(move || run_apply_thread(&receiver))
+                .spawn(move || run_raft_apply_thread(&receiver))
                 .map_err(ReplicationError::io("apply", "start thread"))?;
             senders.push(sender);
             handles.push(thread);
@@ -82,11 +82,11 @@ impl ApplyPool {
         tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))
     }
 
-    /// Submits a job to the thread of group `group_id`. After `stop`, the job is dropped, which
-    /// closes its `done` channel.
+    /// Submits committed entries to the thread that applies those of the Raft group `group_id`.
+    /// After `stop`, the job is dropped, which closes its `done` channel.
     pub(crate) fn submit_apply_job(&self, group_id: u64, job: ApplyJob) {
         if self.runs_inline {
-            return run_apply_job(job);
+            return run_raft_apply_job(job);
         }
         let senders = self.senders.lock();
         if senders.is_empty() {
@@ -119,17 +119,17 @@ impl ApplyPool {
     }
 }
 
-fn run_apply_thread(jobs: &Receiver<ApplyJob>) {
+fn run_raft_apply_thread(jobs: &Receiver<ApplyJob>) {
     storage::scheduling::request_short_time_slices();
     while let Ok(job) = jobs.recv() {
-        run_apply_job(job);
+        run_raft_apply_job(job);
     }
 }
 
-fn run_apply_job(job: ApplyJob) {
+fn run_raft_apply_job(job: ApplyJob) {
     let ApplyJob { target, mut mark, mut entries, done } = job;
     let result =
-        match catch_unwind(AssertUnwindSafe(|| apply_committed_entries(&target, &mut mark, &mut entries))) {
+        match catch_unwind(AssertUnwindSafe(|| apply_committed_raft_entries(&target, &mut mark, &mut entries))) {
             Ok(Ok(())) => Ok(mark),
             Ok(Err(error)) => {
                 let remaining = error.is_disk_full().then_some((mark, entries));
@@ -149,7 +149,7 @@ fn run_apply_job(job: ApplyJob) {
 
 /// Applies entries and removes them from the front of the queue. After an error, the queue holds
 /// the unapplied entries.
-fn apply_committed_entries(
+fn apply_committed_raft_entries(
     target: &Target,
     mark: &mut AppliedMark,
     entries: &mut Entries,

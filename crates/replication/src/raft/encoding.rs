@@ -1,7 +1,9 @@
-//! Encoding of the data that replication keeps in storage: memberships in log entries, and marks in state machines.
+//! Encoding of the data that replication keeps in storage: Raft memberships in log entries, and the
+//! applied state of state machines.
 //!
-//! A mark is the state that openraft needs from a state machine: the last applied log id and the current
-//! membership. Both begin with a version byte; the WAL and the database provide the checksums.
+//! The applied state (or mark) is what openraft needs from a state machine: the last applied log id
+//! and the current membership. Both encodings begin with a version byte; the WAL and the database
+//! provide the checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +15,7 @@ const VERSION: u8 = 1;
 impl Writer {
     fn write_optional_log_id(&mut self, id: Option<&RaftLogId>) {
         self.0.push(u8::from(id.is_some()));
-        self.write_u64(id.map_or(0, term_of));
+        self.write_u64(id.map_or(0, raft_term_of_log_id));
         self.write_u64(id.map_or(0, RaftLogId::index));
     }
 
@@ -67,7 +69,7 @@ impl Reader<'_> {
 }
 
 /// Returns the term of a log id.
-pub(crate) fn term_of(id: &RaftLogId) -> u64 {
+pub(crate) fn raft_term_of_log_id(id: &RaftLogId) -> u64 {
     id.committed_leader_id().term
 }
 

@@ -1,4 +1,5 @@
-//! Tracks members that reject entries for lack of disk space (I15).
+//! Tracks the Raft members that reject log entries for lack of disk space (invariant I15 of
+//! `docs/internals/faults.md`).
 //!
 //! A leader keeps retrying its entries, so this information stays fresh and freed space is noticed within seconds.
 

@@ -14,7 +14,7 @@ use storage::log::{GroupId, LogError, Wal};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::encoding::term_of;
+use super::encoding::raft_term_of_log_id;
 use super::lazy_replication::LazyReplication;
 use super::leader::serve_read_index_requests;
 use crate::ReplicationError;
@@ -28,12 +28,13 @@ use crate::raft::lazy_commit::LazyCommit;
 use crate::raft::log_store::{GroupLog, to_wal_log_id};
 use crate::raft::network::Network;
 use crate::raft::purge::ForcedPurges;
-use crate::raft::state_machine::{Raft, StateMachine, applied_term};
+use crate::raft::state_machine::{Raft, StateMachine, last_applied_raft_term};
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, RaftLogId};
 use crate::timeouts::Timeouts;
 
-/// The maximum number of linearizable reads that wait for one leadership probe.
+/// The maximum number of linearizable reads that wait for the leader to confirm its leadership with
+/// a quorum.
 pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 
 /// The number of entries by which a replica may lag and still count as caught up.
@@ -96,7 +97,8 @@ pub(crate) struct Group {
     pub(super) timeouts: Timeouts,
     /// Tracks log purges that remove entries which some members still lack.
     pub(crate) forced_purges: Arc<ForcedPurges>,
-    /// Held while a snapshot is fetched or the replica is restarted.
+    /// A lock that is held while a Raft snapshot is fetched for this replica, or while the replica
+    /// is restarted.
     catch_up_lock: tokio::sync::Mutex<()>,
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
     pub(super) reads: mpsc::Sender<ReadIndexResponse>,
@@ -116,14 +118,15 @@ pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>
         heartbeat_interval: ms(timeouts.heartbeat),
         election_timeout_min: ms(timeouts.election.0),
         election_timeout_max: ms(timeouts.election.1),
-        // Raft snapshots carry no data here, and Isobar triggers them and log purges itself, so
-        // that members that lag only a little receive log entries instead of a snapshot.
+        // Disable openraft's automatic snapshots, which carry no data here. Isobar triggers
+        // snapshots and log purges itself, so that a follower that lags only a little receives log
+        // entries instead of a snapshot.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
         enable_pre_vote: Some(true),
-        // A leader uses a new term after each start, so that the series refs of an incarnation are
-        // never issued twice.
+        // A restarted leader must be elected in a new term. Otherwise it could issue the same
+        // series refs (IDs of series) as before its restart.
         enable_leader_restore: Some(false),
         // Keep openraft's log stage buffer minimal: it only serves statistics that are not compiled
         // in.
@@ -154,7 +157,7 @@ impl Group {
         target: Target,
         initial_members: Option<InitialMembers>,
     ) -> Result<Arc<Self>, ReplicationError> {
-        check_log_reaches_durable_index(&context.log, id, &target, &name)?;
+        verify_raft_log_covers_durable_state(&context.log, id, &target, &name)?;
         let (machine, applied) =
             StateMachine::new(id.0, target.clone(), Arc::clone(&context.pool), Arc::clone(&context.log))?;
         let log = GroupLog::new(Arc::clone(&context.log), id);
@@ -177,8 +180,8 @@ impl Group {
             let raft =
                 Raft::new(id.0, config, network, log, machine).await.map_err(|error| error.to_string())?;
             if let Some(InitialMembers { voters, campaigns_first }) = initial_members {
-                // All initial replicas write the same first entry. A replica that already has it
-                // was started before.
+                // All initial replicas initialize the Raft group with the same first log entry.
+                // Skip that if this replica already has the entry from an earlier start.
                 if !raft.is_initialized().await.map_err(|error| error.to_string())? {
                     raft.initialize(voters).await.map_err(|error| error.to_string())?;
                 }
@@ -233,13 +236,14 @@ impl Group {
 
     /// Returns the term in which this replica leads, once it has applied an entry of that term.
     pub(crate) fn leader_term(&self) -> Option<u64> {
-        // After a start, the saved vote already claims leadership; only the server state shows that
-        // the replica really leads. Both stay frozen after a panic of the Raft core.
+        // After a restart, the persisted Raft vote still names this replica as leader, so check
+        // openraft's server state to see whether it really leads. Neither is updated after a panic
+        // of the Raft core, so also check that it has not stopped.
         if !self.raft.is_leader() || self.has_stopped() {
             return None;
         }
         let term = self.raft.as_leader().ok()?.term();
-        (applied_term(self.applied.borrow().as_ref()) == term).then_some(term)
+        (last_applied_raft_term(self.applied.borrow().as_ref()) == term).then_some(term)
     }
 
     /// Returns the last known leader and its node. A dead leader is returned until another one is
@@ -411,8 +415,8 @@ impl Group {
     /// state machine any more.
     pub(crate) async fn stop_and_drain(&self, pool: &ApplyPool) {
         self.stop().await;
-        // The `applied` channel closes when the state machine is dropped. After that, wait for the
-        // entries that the state machine had submitted to the apply pool.
+        // Wait until the state machine is dropped, which closes the `applied` channel. Then wait
+        // for the log entries that it had already handed to the threads that apply them.
         let mut applied = self.applied.clone();
         while applied.changed().await.is_ok() {}
         pool.wait_for_pending_apply_jobs(self.id.0, self.target.clone()).await;
@@ -428,7 +432,7 @@ impl Group {
 
 /// Checks that the Raft log reaches at least the last entry that the state machine has made
 /// durable, and is intact after that entry.
-fn check_log_reaches_durable_index(
+fn verify_raft_log_covers_durable_state(
     log: &Wal,
     id: GroupId,
     target: &Target,
@@ -443,8 +447,9 @@ fn check_log_reaches_durable_index(
     let state = match log.group_state(id) {
         Ok(state) => state,
         Err(LogError::Corrupt { .. }) => {
-            // The corruption may lie in entries that the state machine has already made durable, in
-            // which case purging them loses nothing.
+            // The WAL corruption may lie in entries that are already applied and durable in the
+            // state machine. Purging those loses nothing, so purge them and read the log state
+            // again.
             log.purge_blocking(id, to_wal_log_id(&durable))?;
             log.group_state(id)?
         }
@@ -461,6 +466,6 @@ fn check_log_reaches_durable_index(
         return Err(ReplicationError::Corrupt { group: name.to_owned(), reason });
     }
 
-    debug_assert!(term_of(&durable) > 0 || durable.index() == 0, "entries of a leader have a term");
+    debug_assert!(raft_term_of_log_id(&durable) > 0 || durable.index() == 0, "entries of a leader have a term");
     Ok(())
 }

@@ -61,9 +61,10 @@ impl Group {
         *until
     }
 
-    /// Whether this follower has the Raft term and last log index that its leader on node `from`
-    /// reports. False until the leader has made contact: after a start only its next message
-    /// carries the commit index, and the leader of a hibernating group sends none.
+    /// Whether this follower agrees to hibernate: it has the Raft term and last log index that its
+    /// leader on node `from` reports. False until the leader has contacted it since it started,
+    /// because it learns the commit index only from the leader's messages, which stop during
+    /// hibernation.
     pub(crate) fn agrees_to_hibernate(&self, from: NodeId, request: HibernationRequest) -> bool {
         let has_same_position = {
             let metrics = self.raft().metrics();

@@ -37,8 +37,8 @@ pub(crate) fn snapshot_applied_state(incoming: &IncomingState) -> Result<Option<
 }
 
 impl FetchedSnapshot {
-    /// Replaces the log and the state with the snapshot, and blocks until that is durable. Can be
-    /// retried after a failure for lack of disk space.
+    /// Replaces the replica's Raft log and stored data with the snapshot, and blocks until that is
+    /// durable. Can be retried after a failure for lack of disk space.
     pub(crate) fn install_snapshot(&self) -> Result<(), ReplicationError> {
         let group = GroupId(self.replica.0);
         if let Some(log_id) = snapshot_log_id(&self.incoming)? {

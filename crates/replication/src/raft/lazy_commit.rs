@@ -1,4 +1,4 @@
-//! Batches commit notifications on followers that serve no reads.
+//! Delays and batches the updates of the Raft commit index on followers that serve no reads.
 //!
 //! Such a follower applies several entries at a time, because the round trip to an apply thread costs as much as a small
 //! entry. Its acknowledgements and their timing do not change.
@@ -21,9 +21,9 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct LazyCommit(Mutex<Option<Instant>>);
 
 impl LazyCommit {
-    /// Removes the commit index from `request` if it can wait, and returns whether it did. The
-    /// leader announces each commit only once, so a commit is deferred only if a later one must
-    /// follow: that of the request's own entries.
+    /// Removes the Raft commit index from `request` if the follower can learn it later, and returns
+    /// whether it did. The leader sends each commit index only once, so one is removed only if a
+    /// higher one must follow, because the request carries entries that are not committed yet.
     pub(crate) fn try_defer_commit_notification(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
         let mut last_notified = self.0.lock();
         let more_follows = request.entries.last().map(|last| last.log_id()) > request.leader_commit;
@@ -48,7 +48,7 @@ mod tests {
     use crate::raft::network::tests::new_append_entries_request;
 
     #[tokio::test(start_paused = true)]
-    async fn commit_is_deferred_only_if_another_follows_and_no_read_waits() {
+    async fn raft_commit_notification_is_deferred_only_if_another_follows_and_no_read_waits() {
         let lazy = LazyCommit::default();
         let is_delivered = |previous, entries, committed| {
             let mut request = new_append_entries_request(previous, entries, committed);

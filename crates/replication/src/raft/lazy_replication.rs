@@ -15,8 +15,9 @@ use crate::raft::types::RaftLogId;
 /// The delay between the acknowledgement of a follower that was not needed for the commit and its
 /// next append.
 const APPEND_DELAY: Duration = Duration::from_millis(30);
-/// The entry count and the size in bytes from which an append is worth its fixed cost. A follower
-/// is not delayed after such an append, because it may be catching up.
+/// The entry count and the size in bytes from which a Raft append counts as large. After a large
+/// append, the follower's next one is not delayed for batching, because the follower may be
+/// catching up.
 const LARGE_APPEND_THRESHOLD: (usize, usize) = (32, 128 << 10);
 
 /// Tracks which follower is delayed in a group that this node leads.
@@ -62,8 +63,8 @@ impl LazyReplication {
         let _ = tokio::time::timeout_at(until, self.cancel_signal.notified()).await;
     }
 
-    /// Ends the current append delay, or else the next one, because a read may be waiting at the
-    /// delayed follower.
+    /// Ends the current delay of Raft appends to a follower, or skips the next delay if there is
+    /// none. A read on that follower may be waiting for the delayed entries.
     pub(crate) fn cancel_follower_append_delay(&self) {
         self.cancel_signal.notify_one();
     }
@@ -75,7 +76,7 @@ mod tests {
     use crate::raft::encoding::new_log_id;
 
     #[tokio::test(start_paused = true)]
-    async fn appends_are_delayed_to_one_follower_only_while_not_needed_for_commit() {
+    async fn raft_appends_are_delayed_for_at_most_one_follower_that_the_quorum_does_not_need() {
         let lazy_replication = LazyReplication::new(watch::channel(Some(new_log_id(1, 10))).1);
         let measure_delay = async |replica, first, entries, bytes| {
             let start = Instant::now();

@@ -22,7 +22,7 @@ use crate::raft::hibernate::Position;
 use crate::raft::state_machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
 
-/// The outcome of a proposal that did not fail.
+/// The outcome of proposing a Raft log entry, unless an error occurred.
 enum ProposalOutcome {
     Applied(Applied),
     /// The entry was not proposed, because no quorum has responded recently.
@@ -34,28 +34,28 @@ impl Group {
     /// means that it was not proposed; after any other error it may or may not be committed.
     ///
     /// If no quorum has responded recently, as after hibernation, probes one first. For entries
-    /// that depend on earlier proposals, use [`Group::propose_in_order`].
+    /// that depend on earlier proposals, use [`Group::propose_entry_immediately_or_fail`].
     pub(crate) async fn propose_entry(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
         self.wake_and_confirm_quorum().await?;
-        match self.try_propose(entry.clone(), term).await? {
+        match self.try_propose_log_entry(entry.clone(), term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
             ProposalOutcome::LeaseExpired => {
                 self.read_index().await?;
-                self.propose_in_order(entry, term).await
+                self.propose_entry_immediately_or_fail(entry, term).await
             }
         }
     }
 
     /// Like [`Group::propose_entry`], for an entry that must follow the earlier proposals: it is
     /// proposed immediately or not at all.
-    pub(crate) async fn propose_in_order(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
-        match self.try_propose(entry, term).await? {
+    pub(crate) async fn propose_entry_immediately_or_fail(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
+        match self.try_propose_log_entry(entry, term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
             ProposalOutcome::LeaseExpired => Err(LeaderError::NotLeader(None)),
         }
     }
 
-    async fn try_propose(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeaderError> {
+    async fn try_propose_log_entry(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeaderError> {
         if entry.len() > MAX_ENTRY_BYTES {
             let reason = format!(
                 "{}: the request makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; split it into smaller requests",
@@ -88,7 +88,7 @@ impl Group {
     }
 
     /// Whether this replica leads a group without other members, which needs no timers however busy it is.
-    pub(crate) fn is_only_member(&self) -> bool {
+    pub(crate) fn leads_single_member_group(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let members = metrics.borrow_watched().membership_config.membership().nodes().count();
         members == 1 && self.leads_as_sole_voter()
@@ -97,7 +97,7 @@ impl Group {
     /// Wakes a hibernating group whose other members must receive an entry. Returns whether it woke
     /// the group.
     fn wake_group_for_proposal(&self) -> bool {
-        !self.is_only_member() && self.wake_from_hibernation()
+        !self.leads_single_member_group() && self.wake_from_hibernation()
     }
 
     /// Wakes the group and, on the leader, probes a quorum. After hibernation the leader has no
@@ -250,7 +250,7 @@ impl Group {
     /// Returns the commit index if this replica considers itself the leader and has uncommitted
     /// entries although a quorum responds. Returns `None` if nothing is pending or no quorum
     /// responds.
-    pub(crate) fn commit_index_if_pending(&self) -> Option<u64> {
+    pub(crate) fn commit_index_if_entries_await_commit(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = metrics.cluster_committed.as_ref().map_or(0, RaftLogId::index);
@@ -262,7 +262,8 @@ impl Group {
     }
 }
 
-/// Serves linearizable reads, with one leadership probe for all reads that are waiting.
+/// Serves Raft read index requests for linearizable reads. All waiting reads share one confirmation
+/// of the leadership by a quorum.
 pub(super) async fn serve_read_index_requests(
     raft: Raft,
     mut queue: mpsc::Receiver<ReadIndexResponse>,
@@ -274,7 +275,7 @@ pub(super) async fn serve_read_index_requests(
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, READ_QUEUE_CAPACITY).await > 0 {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(index) = crate::raft::seeded_bugs::unconfirmed_read_index(&log, &raft) {
+        if let Some(index) = crate::raft::seeded_bugs::seeded_bug_read_index_without_quorum(&log, &raft) {
             for reader in waiting.drain(..) {
                 let _ = reader.send(Ok(index));
             }

@@ -15,7 +15,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal};
 
-use super::encoding::{self, decode_membership, encode_membership, term_of};
+use super::encoding::{self, decode_membership, encode_membership, raft_term_of_log_id};
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
 /// The tags that identify the payload type of a Raft entry in the WAL.
@@ -60,7 +60,7 @@ impl GroupLog {
 }
 
 pub(crate) fn to_wal_log_id(id: &RaftLogId) -> LogId {
-    LogId { term: term_of(id), index: id.index() }
+    LogId { term: raft_term_of_log_id(id), index: id.index() }
 }
 
 pub(crate) fn to_raft_log_id(id: LogId) -> RaftLogId {
@@ -101,7 +101,7 @@ pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<RaftEntry> {
     Ok(RaftEntry::new(to_raft_log_id(entry.id), payload))
 }
 
-fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn to_half_open_index_range(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(&index) => index,
         Bound::Excluded(&index) => index.saturating_add(1),
@@ -134,7 +134,7 @@ impl RaftLogReader<Types> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = half_open_bounds(&range);
+        let (from, to) = to_half_open_index_range(&range);
         let start = (self.clone(), from, Vec::new().into_iter(), false);
         futures::stream::unfold(start, move |(log, mut next_index, mut buffered, failed)| async move {
             if failed {
@@ -163,7 +163,7 @@ impl RaftLogReader<Types> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = half_open_bounds(&range);
+        let (from, to) = to_half_open_index_range(&range);
         self.read_entries(from, to, usize::MAX)
     }
 

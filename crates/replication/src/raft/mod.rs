@@ -1,4 +1,5 @@
-//! Raft groups over the WAL and storage: openraft with our log, state machine and network. Unaware of the cluster.
+//! Runs Raft groups with openraft, using Isobar's WAL, state machines and network. This module
+//! knows nothing about the cluster that the groups form.
 //!
 //! Reading order: [`types`] and [`encoding`] (our types and their encoding), [`log_store`], [`state_machine`] and [`apply`]
 //! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).

@@ -1,9 +1,11 @@
-//! openraft's network, over the peer connections of `rpc`.
+//! openraft's network layer, implemented over the connections between nodes of the `rpc` crate.
 //!
-//! All groups share a node's connections; each message carries the replica's id. Large entries use the data lane. Everything
-//! else uses the control lane and never waits behind them. That includes small entries, because Raft's runtime serves the
-//! control lane and they then need no other thread. A periodic heartbeat may wait a few milliseconds to share a frame with
-//! those of other groups; a heartbeat for a read is sent immediately.
+//! All Raft groups share a node's connections to a peer, one per class of traffic (lane); each
+//! message carries the replica's id. Large entries use the data lane. Everything else uses the
+//! control lane and never waits behind them. That includes small entries, because Raft's runtime
+//! serves the control lane and they then need no other thread. A periodic heartbeat may wait a few
+//! milliseconds to share a frame with those of other groups; a heartbeat for a read is sent
+//! immediately.
 //!
 //! After each commit, openraft sends every follower an empty append to announce it. Under load the next entries announce it
 //! just as well, so such an append waits briefly for them and is then dropped.
@@ -42,7 +44,8 @@ use crate::timeouts::Timeouts;
 const MIN_BYTES_PER_SECOND: f64 = 100_000.0;
 /// The timeout for a peer to fetch a snapshot. The next attempt resumes the transfer.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(86_400);
-/// The maximum size of the entries, in bytes, for which an append uses the control lane.
+/// The maximum size in bytes of the entries of an `AppendEntries` request that is sent over the
+/// peer connection for small control messages rather than the one for large log entries.
 const MAX_CONTROL_LANE_BYTES: usize = 32 << 10;
 /// The maximum time by which a periodic heartbeat may be early.
 const HEARTBEAT_TOLERANCE: Duration = Duration::from_millis(5);
@@ -113,7 +116,7 @@ impl Connection {
 
     /// Records that a heartbeat is being sent. Returns whether it is a periodic heartbeat, judging
     /// by the time since the previous one.
-    fn is_periodic_heartbeat(&mut self) -> bool {
+    fn record_heartbeat_and_check_if_periodic(&mut self) -> bool {
         let now = Instant::now();
         let previous = self.last_heartbeat.replace(now);
         previous.is_some_and(|previous| {
@@ -129,7 +132,7 @@ impl Connection {
 
 /// Returns the appends of `input` in order, without empty appends that the next one supersedes. An
 /// empty append at the end of the input (a heartbeat or a probe) is sent without waiting.
-fn skip_superseded_appends<S>(
+fn drop_superseded_empty_append_entries_requests<S>(
     input: S,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static
 where
@@ -177,7 +180,7 @@ impl RaftNetworkV2<Types> for Connection {
                 Some((request, (input, lazy_replication, has_entries)))
             },
         );
-        stream_append_sequential(self, skip_superseded_appends(Box::pin(paced)), option)
+        stream_append_sequential(self, drop_superseded_empty_append_entries_requests(Box::pin(paced)), option)
     }
 
     async fn append_entries(
@@ -208,7 +211,7 @@ impl RaftNetworkV2<Types> for Connection {
         }
 
         let (lane, may_batch, timeout) = match bytes {
-            0 if !has_entries => (Lane::Control, self.is_periodic_heartbeat(), option.soft_ttl()),
+            0 if !has_entries => (Lane::Control, self.record_heartbeat_and_check_if_periodic(), option.soft_ttl()),
             0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
             _ => (Lane::Data, false, self.append_timeout(bytes)),
         };
@@ -337,16 +340,16 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn commit_is_announced_with_entries_or_after_a_short_wait() {
+    async fn raft_commit_index_is_sent_with_next_entries_or_after_a_short_wait() {
         let (sender, input): (_, UnboundedReceiver<_>) = unbounded();
         // Like openraft's request stream, this test stream must not be polled again after it has
         // ended.
         let input = futures::stream::unfold(input, |mut input| async { Some((input.next().await?, input)) });
-        let mut output = skip_superseded_appends(Box::pin(input));
+        let mut output = drop_superseded_empty_append_entries_requests(Box::pin(input));
         let start = Instant::now();
         let send = |request| sender.unbounded_send(request).unwrap();
 
-        // Appends with entries are sent immediately, even if more are queued.
+        // `AppendEntries` requests that have entries are sent immediately, even if more are queued.
         send(new_append_entries_request(4, 2, 4));
         send(new_append_entries_request(6, 1, 4));
         assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((4, 2, 4)));

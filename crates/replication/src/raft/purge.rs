@@ -19,18 +19,19 @@ use crate::raft::types::RaftLogId;
 
 /// How long openraft may take to record a snapshot.
 const SNAPSHOT_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a forced purge of the Raft log blocks the replication of the affected entries. The
-/// block is renewed each second while the log is too long. Without an expiry, it would withhold
-/// entries from a member although the log still has them.
+/// How long the leader stops sending the Raft log entries that it is about to purge although a
+/// lagging member still lacks them. The period is renewed each second while the log is too long. It
+/// must expire, or entries that were not purged after all would be withheld forever.
 const FORCED_PURGE_TTL: Duration = Duration::from_secs(5);
 
 /// Tracks the purge of a group's log past entries that some members still lack.
 #[derive(Debug, Default)]
 pub(crate) struct ForcedPurges {
-    /// The last log index that the forced purge removes, and the time at which the forced purge
-    /// expires.
+    /// For a purge of Raft log entries that lagging members still lack: the last index to remove,
+    /// and the time until which those entries are not sent.
     active: Mutex<Option<(u64, Instant)>>,
-    /// The members that postpone a forced purge because they are catching up.
+    /// The members that are catching up, for which the leader postpones purging the Raft log
+    /// entries that they lack.
     pub(super) catching_up: CatchUpTracker,
 }
 
@@ -39,7 +40,8 @@ impl ForcedPurges {
         *self.active.lock() = Some((upto, Instant::now() + FORCED_PURGE_TTL));
     }
 
-    /// Whether a forced purge blocks sending the entries that follow index `prev`.
+    /// Whether the Raft log entries that follow index `prev` must not be sent, because they are
+    /// being purged.
     pub(crate) fn blocks_sending_entries_after(&self, prev: u64) -> bool {
         self.active.lock().is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
     }
@@ -53,7 +55,7 @@ impl Group {
     /// snapshot.
     pub(crate) async fn purge_log_to_durable_index(&self, force: bool) -> Result<(), Failure> {
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::purge_applied_entries(&self.log, self.id, self.state_machine());
+        crate::raft::seeded_bugs::seeded_bug_purge_unflushed_log_entries(&self.log, self.id, self.state_machine());
 
         let durable = self.state_machine().durable_applied_state()?;
         let Some(durable) = durable.last else { return Ok(()) };
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn forced_purge_blocks_only_purged_entries_and_expires() {
+    async fn forced_raft_log_purge_temporarily_blocks_sending_only_the_purged_entries() {
         let purges = ForcedPurges::default();
         assert!(!purges.blocks_sending_entries_after(0));
         purges.force_log_purge_up_to(100);

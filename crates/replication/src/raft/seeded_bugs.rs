@@ -16,7 +16,7 @@ use crate::raft::target::Target;
 
 /// Implements the seeded bug `UnprovenReads`: returns the applied index of a replica that considers
 /// itself the leader, without confirming its leadership.
-pub(crate) fn unconfirmed_read_index(log: &Wal, raft: &Raft) -> Option<LogIndex> {
+pub(crate) fn seeded_bug_read_index_without_quorum(log: &Wal, raft: &Raft) -> Option<LogIndex> {
     if log.seeded_bug() != Some(SeededBug::UnprovenReads) || !raft.is_leader() {
         return None;
     }
@@ -33,7 +33,7 @@ pub(crate) fn empty_source_for_unreadable_shard(log: &Wal) -> Option<Arc<dyn Ser
 
 /// Implements the seeded bug `EarlyPurge`: purges all applied log entries, whether or not they are
 /// durable.
-pub(crate) fn purge_applied_entries(log: &Wal, group: storage::log::GroupId, target: &Target) {
+pub(crate) fn seeded_bug_purge_unflushed_log_entries(log: &Wal, group: storage::log::GroupId, target: &Target) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
         && let Ok(mark) = target.last_applied_state()
         && let Some(applied) = mark.last
@@ -45,12 +45,13 @@ pub(crate) fn purge_applied_entries(log: &Wal, group: storage::log::GroupId, tar
 
 /// Implements the seeded bugs `RepairIgnoresSizeLimit` and `ThrottleOverridesZones`: hides sizes or
 /// zones from replica placement.
-pub(crate) fn hide_sizes_or_zones_from_placement(log: &Wal, layout: &mut Layout) {
+pub(crate) fn seeded_bug_ignore_sizes_or_zones_in_placement(log: &Wal, layout: &mut Layout) {
     match log.seeded_bug() {
         Some(SeededBug::RepairIgnoresSizeLimit) => layout.space = None,
         Some(SeededBug::ThrottleOverridesZones) => {
-            // While replica transfers to the best zone are throttled, erase the zones, so that
-            // further replicas go to any node that accepts replicas.
+            // Seeded bug: if a replica has to wait for the limit on concurrent transfers, erase the
+            // zones of the nodes that accept replicas, so that it is placed on any of them
+            // regardless of its zone.
             let mut throttled = layout.clone();
             throttled.start_replica_changes(false);
             throttled.max_incoming_transfers = usize::MAX;

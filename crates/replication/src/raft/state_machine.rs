@@ -1,7 +1,8 @@
 //! openraft's state machine over a shard or the meta table: passes committed entries to the apply threads.
 //!
-//! A snapshot is virtual: it names the durable mark and carries no data. It lets openraft purge the log up to that mark, and
-//! makes a member that is behind the log fetch state (`catch_up`). A fetched snapshot names the directory that holds it.
+//! A Raft snapshot carries no data: it only names the last log entry whose effect is durable. It
+//! lets openraft purge the log up to that entry, and makes a member that needs purged entries fetch
+//! the state (`catch_up`). A fetched snapshot names the directory that holds it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,7 +16,7 @@ use storage::StorageError;
 use storage::log::Wal;
 use tokio::sync::watch;
 
-use super::encoding::{AppliedMark, term_of};
+use super::encoding::{AppliedMark, raft_term_of_log_id};
 use crate::ReplicationError;
 use crate::raft::apply::{ApplyFailure, ApplyJob, ApplyPool};
 use crate::raft::install::FetchedSnapshot;
@@ -95,8 +96,9 @@ impl RaftStateMachine<Types> for StateMachine {
             }
 
             if matches!(self.target, Target::Meta(_)) {
-                // A flush of any shard may persist the meta table at any moment, so its entries
-                // must be durable in the WAL first. Shards wait for the WAL when they are flushed.
+                // Flushing any shard may also persist the meta table, which is in the same
+                // database. The meta group's entries must therefore be durable in the WAL before
+                // they are applied. Shards instead wait for the WAL when they are flushed.
                 let (callback, logged) = new_flush_callback();
                 self.log.notify_when_durable(callback).map_err(io::Error::other)?;
                 logged.await?;
@@ -169,8 +171,8 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// A Raft snapshot that carries no data, because the receiver fetches the state itself. On the
-/// receiver, it holds the fetched state.
+/// A Raft snapshot that carries no data when sent, because the follower downloads the state
+/// separately. On the follower, it then holds the downloaded state.
 #[derive(Debug)]
 pub(crate) struct VirtualSnapshot(pub(crate) Option<FetchedSnapshot>);
 
@@ -197,6 +199,6 @@ fn raft_snapshot_without_data(
 }
 
 /// Returns the term of the last applied entry, or 0 if there is none.
-pub(crate) fn applied_term(applied: Option<&RaftLogId>) -> u64 {
-    applied.map_or(0, term_of)
+pub(crate) fn last_applied_raft_term(applied: Option<&RaftLogId>) -> u64 {
+    applied.map_or(0, raft_term_of_log_id)
 }

@@ -52,7 +52,7 @@ impl Target {
             Self::Shard(shard) => shard.durable_raft_state(),
             Self::Meta(store) => store.meta_table().durable_index_and_raft_state(),
         };
-        decode_applied_state(index, &bytes)
+        decode_last_applied_raft_state(index, &bytes)
     }
 
     /// Returns the log id and membership as of the last applied entry, which may not be durable
@@ -62,11 +62,11 @@ impl Target {
             Self::Shard(shard) => shard.applied_raft_state(),
             Self::Meta(store) => store.meta_table().applied_index_and_raft_state(),
         };
-        decode_applied_state(index, &bytes)
+        decode_last_applied_raft_state(index, &bytes)
     }
 
     /// Returns the identifier of this state machine in snapshot transfers.
-    pub(crate) fn snapshot_transfer_subject(&self) -> Subject {
+    pub(crate) fn raft_group_id_for_snapshot_transfer(&self) -> Subject {
         match self {
             Self::Shard(shard) => Subject::Shard(shard.id()),
             Self::Meta(_) => Subject::Meta,
@@ -74,7 +74,7 @@ impl Target {
     }
 }
 
-fn decode_applied_state(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
+fn decode_last_applied_raft_state(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
     AppliedMark::decode(bytes).ok_or_else(|| {
         StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
     })

@@ -11,7 +11,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::encoding::{decode_membership, encode_membership, new_log_id, term_of};
+use super::encoding::{decode_membership, encode_membership, new_log_id, raft_term_of_log_id};
 use crate::raft::log_store::{from_wal_entry, to_wal_entry, to_wal_log_id};
 use crate::raft::types::{RaftEntry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, Types};
 
@@ -91,7 +91,7 @@ impl Writer {
     fn write_log_id(&mut self, id: Option<&RaftLogId>) {
         self.write_u8(u8::from(id.is_some()));
         if let Some(id) = id {
-            self.write_u64(term_of(id));
+            self.write_u64(raft_term_of_log_id(id));
             self.write_u64(id.index());
         }
     }
@@ -222,7 +222,8 @@ impl Message {
                 let prev_log_id = reader.read_log_id()?;
                 let leader_commit = reader.read_log_id()?;
                 let count = reader.read_u64()?;
-                // An encoded entry takes at least 25 bytes.
+                // Reject an entry count that cannot fit in the message, since an encoded Raft entry
+                // takes at least 25 bytes.
                 if count > reader.0.len() as u64 / 25 {
                     return Err(Malformed("it declares more entries than it has"));
                 }
@@ -383,36 +384,36 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer, Proposal};
 
-    fn arb_log_id() -> impl Strategy<Value = Option<RaftLogId>> {
+    fn arbitrary_raft_log_id() -> impl Strategy<Value = Option<RaftLogId>> {
         prop::option::of((1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| new_log_id(term, index)))
     }
 
-    fn arb_vote() -> impl Strategy<Value = RaftVote> {
+    fn arbitrary_raft_vote() -> impl Strategy<Value = RaftVote> {
         (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, node, committed)| {
             if committed { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) }
         })
     }
 
-    fn joint_membership() -> Membership {
+    fn example_joint_raft_membership() -> Membership {
         let nodes: BTreeMap<u64, Peer> = (1..4).map(|id| (id, Peer { node: id * 10 })).collect();
         Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])], nodes).unwrap()
     }
 
-    fn arb_payload() -> impl Strategy<Value = EntryPayload<Proposal, u64, Peer>> {
+    fn arbitrary_raft_entry_payload() -> impl Strategy<Value = EntryPayload<Proposal, u64, Peer>> {
         prop_oneof![
             Just(EntryPayload::Blank),
-            Just(EntryPayload::Membership(joint_membership())),
+            Just(EntryPayload::Membership(example_joint_raft_membership())),
             prop::collection::vec(any::<u8>(), 0..6000)
                 .prop_map(|bytes| EntryPayload::Normal(Proposal(bytes.into()))),
         ]
     }
 
     prop_compose! {
-        fn arb_append_entries_request()(
-            vote in arb_vote(),
-            prev in arb_log_id(),
-            leader_commit in arb_log_id(),
-            payloads in prop::collection::vec(arb_payload(), 0..6),
+        fn arbitrary_append_entries_request()(
+            vote in arbitrary_raft_vote(),
+            prev in arbitrary_raft_log_id(),
+            leader_commit in arbitrary_raft_log_id(),
+            payloads in prop::collection::vec(arbitrary_raft_entry_payload(), 0..6),
         ) -> Message {
             let first = prev.as_ref().map_or(0, |prev| prev.index() + 1);
             let entries = payloads.into_iter().enumerate();
@@ -421,53 +422,53 @@ mod tests {
         }
     }
 
-    fn arb_message() -> impl Strategy<Value = Message> {
+    fn arbitrary_raft_message() -> impl Strategy<Value = Message> {
         let request = |(vote, last, transfer)| {
             let mut request = VoteRequest::new(vote, last);
             request.leadership_transfer = transfer;
             request
         };
         prop_oneof![
-            arb_append_entries_request(),
-            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |fields| Message::Vote(request(fields))),
-            (arb_vote(), arb_log_id(), any::<bool>())
+            arbitrary_append_entries_request(),
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>()).prop_map(move |fields| Message::Vote(request(fields))),
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
                 .prop_map(move |fields| Message::PreVote(request(fields))),
-            (arb_vote(), any::<u64>(), arb_log_id())
+            (arbitrary_raft_vote(), any::<u64>(), arbitrary_raft_log_id())
                 .prop_map(|(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))),
-            (arb_vote(), arb_log_id(), arb_log_id()).prop_map(|(vote, last_log_id, membership_log_id)| {
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(|(vote, last_log_id, membership_log_id)| {
                 Message::Snapshot {
                     vote,
                     meta: SnapshotMeta {
                         last_log_id,
-                        last_membership: StoredMembership::new(membership_log_id, joint_membership()),
+                        last_membership: StoredMembership::new(membership_log_id, example_joint_raft_membership()),
                     },
                 }
             }),
         ]
     }
 
-    fn arb_response() -> impl Strategy<Value = RaftResponse> {
+    fn arbitrary_raft_response() -> impl Strategy<Value = RaftResponse> {
         prop_oneof![
             Just(RaftResponse::Append(AppendEntriesResponse::Success)),
             Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
-            arb_log_id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
-            arb_vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
-            (arb_vote(), arb_log_id(), any::<bool>())
+            arbitrary_raft_log_id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
+            arbitrary_raft_vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
                 .prop_map(|(vote, last, granted)| RaftResponse::Vote(VoteResponse::new(vote, last, granted))),
             Just(RaftResponse::Transfer(Ok(()))),
-            (arb_vote(), arb_vote()).prop_map(|(expected, actual)| {
+            (arbitrary_raft_vote(), arbitrary_raft_vote()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
             }),
-            (arb_log_id(), arb_log_id()).prop_map(|(expected, actual)| {
+            (arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
             }),
-            arb_vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
+            arbitrary_raft_vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
             Just(RaftResponse::NoSpace),
         ]
     }
 
     /// Formats a message for comparison, including the bytes of its proposals, which `Debug` omits.
-    fn format_with_payloads(message: &Message) -> String {
+    fn format_raft_message_with_payloads(message: &Message) -> String {
         let Message::Append(request) = message else { return format!("{message:?}") };
         let bytes: Vec<&[u8]> = request
             .entries
@@ -484,17 +485,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn messages_round_trip_and_truncation_fails(message in arb_message()) {
-            let expected = format_with_payloads(&message);
+        fn raft_messages_round_trip_and_truncated_ones_are_rejected(message in arbitrary_raft_message()) {
+            let expected = format_raft_message_with_payloads(&message);
             let bytes = message.encode();
-            prop_assert_eq!(format_with_payloads(&Message::decode(bytes.clone()).unwrap()), expected);
+            prop_assert_eq!(format_raft_message_with_payloads(&Message::decode(bytes.clone()).unwrap()), expected);
             for cut in (0..bytes.len()).step_by(1 + bytes.len() / 200) {
                 prop_assert!(Message::decode(bytes.slice(..cut)).is_err(), "cut at {}", cut);
             }
         }
 
         #[test]
-        fn responses_round_trip_and_truncation_fails(response in arb_response()) {
+        fn raft_responses_round_trip_and_truncated_ones_are_rejected(response in arbitrary_raft_response()) {
             let expected = format!("{response:?}");
             let bytes = Bytes::from(response.encode());
             prop_assert_eq!(format!("{:?}", RaftResponse::decode(bytes.clone()).unwrap()), expected);
@@ -504,7 +505,7 @@ mod tests {
         }
 
         #[test]
-        fn decoding_garbage_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..7_u8) {
+        fn decoding_garbage_as_raft_message_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..7_u8) {
             let _ = Message::decode(bytes.clone().into());
             let _ = RaftResponse::decode(bytes.clone().into());
             if bytes.len() > 1 {
@@ -517,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_must_be_consecutive() {
+    fn append_entries_request_with_nonconsecutive_indexes_is_rejected() {
         let entry = |index| RaftEntry::new(new_log_id(1, index), EntryPayload::Blank);
         let round_trip = |prev: Option<RaftLogId>, entries| {
             let request = AppendEntriesRequest {

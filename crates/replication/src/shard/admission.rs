@@ -79,9 +79,9 @@ impl LocalShards {
             Arc::make_mut(&mut batch).metadata = kept;
         }
 
-        let (marker_counts, _) = remove_samples(&mut batch, &lone_markers);
+        let (marker_counts, _) = remove_series_samples_from_batch(&mut batch, &lone_markers);
         let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
-        let (removed, first_timestamp) = remove_samples(&mut batch, positions);
+        let (removed, first_timestamp) = remove_series_samples_from_batch(&mut batch, positions);
         let admitted_late = self.rejected_series.lock().record_rejections_and_find_readmitted_series(
             &batch,
             positions,
@@ -99,19 +99,19 @@ impl LocalShards {
             report.rejections.extend(
                 first.map(|(position, timestamp)| (*position as u32, timestamp, RejectReason::SeriesLimit)),
             );
-            report.exceeded_limit = Some(reason).filter(|_| self.context.has_newest_format());
+            report.exceeded_limit = Some(reason).filter(|_| self.context.uses_newest_data_format());
         }
         Ok(report)
     }
 }
 
-/// Removes the samples of the series at `positions`. Returns their number and the first timestamp
-/// among them.
-fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, Option<i64>) {
+/// Removes from the write batch the samples of the series at `positions`. Returns the number of
+/// removed samples and the first timestamp among them.
+fn remove_series_samples_from_batch(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, Option<i64>) {
     if positions.is_empty() {
         return (Counts::default(), None);
     }
-    let (kept, first_timestamp) = copy_batch_without_series_samples(batch, positions);
+    let (kept, first_timestamp) = copy_batch_omitting_samples_of_given_series(batch, positions);
     let removed = Counts {
         samples: (batch.samples.len() - kept.samples.len()) as u64,
         histograms: (batch.histograms.len() - kept.histograms.len()) as u64,
@@ -124,7 +124,7 @@ fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, 
 /// Returns a copy of the batch without the samples of the series at `positions`, and the first
 /// removed timestamp. The series stay listed, so that the positions in the report remain valid; a
 /// series without samples is not created.
-fn copy_batch_without_series_samples(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
+fn copy_batch_omitting_samples_of_given_series(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
     let mut kept = batch.clone();
     (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
 

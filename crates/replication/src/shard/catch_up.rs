@@ -4,7 +4,7 @@
 //! state from the offering node in pieces, collects them in a directory, and passes that directory
 //! to openraft as the snapshot. Installation purges the log up to the state's position and then
 //! replaces the state. A crash in between is repaired at the next start, before the group runs
-//! ([`finish_interrupted_install`]).
+//! ([`finish_interrupted_snapshot_install`]).
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -32,14 +32,14 @@ use crate::raft::types::{RaftVote, SnapshotMeta, Types};
 use crate::shard::LocalShards;
 
 const VERSION: u8 = 1;
-/// How long to wait for the next piece of a snapshot.
+/// How long to wait for the next piece of a Raft snapshot that is streamed from another node.
 pub(crate) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may take to report the sizes of its shards.
 const LOADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes a snapshot installation that the last shutdown interrupted. Must run before the group
 /// starts. Blocks.
-pub(crate) fn finish_interrupted_install(
+pub(crate) fn finish_interrupted_snapshot_install(
     context: &Context,
     subject: Subject,
     replica: ReplicaId,
@@ -65,8 +65,8 @@ pub(crate) fn finish_interrupted_install(
     FetchedSnapshot { store, log, subject, replica, incoming }.install_snapshot()
 }
 
-/// Encodes a request for a group's snapshot, with the hashes of the pieces that the requester
-/// already has.
+/// Encodes a request for the snapshot of a Raft group. It lists the hashes of the snapshot pieces
+/// that the requester has already downloaded.
 pub(crate) fn encode_snapshot_request(subject: Subject, known_pieces: &[u128]) -> Bytes {
     let mut out = Writer(vec![VERSION]);
     out.write_u64(subject.raft_group_number());
@@ -88,7 +88,7 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
 
 /// Decodes a peer's snapshot request and returns a blocking function that produces the snapshot's
 /// pieces.
-pub(crate) fn serve_snapshot(local: &LocalShards, request: &[u8]) -> Result<rpc::SnapshotParts, Failure> {
+pub(crate) fn serve_raft_snapshot_request(local: &LocalShards, request: &[u8]) -> Result<rpc::SnapshotParts, Failure> {
     let (subject, known_pieces) = decode_snapshot_request(request)
         .ok_or_else(|| Failure::invalid("failed to decode a state request"))?;
     let group = local.context.raft_group_for_shard_or_meta(subject)?;
@@ -123,9 +123,9 @@ pub(crate) async fn fetch_and_install_snapshot(
         return Err(Failure::unavailable(format!("{} is starting", group.name), RETRY_AFTER));
     }
 
-    let subject = group.state_machine().snapshot_transfer_subject();
+    let subject = group.state_machine().raft_group_id_for_snapshot_transfer();
     let replica = ReplicaId(group.id.0);
-    let incoming = fetch_snapshot(
+    let incoming = fetch_raft_snapshot_from_peer(
         &local.context,
         subject,
         &group.name,
@@ -148,10 +148,10 @@ pub(crate) async fn fetch_and_install_snapshot(
     Ok(response)
 }
 
-/// Fetches the complete snapshot of `subject`, the group called `name`, from the node `from` into
-/// `dir`, reusing the pieces of an earlier attempt. For a local replica, the caller must hold the
-/// `catch_up_lock` of its group.
-pub(crate) async fn fetch_snapshot(
+/// Fetches the complete snapshot of the Raft group `subject`, called `name` in messages, from the
+/// node `from` into `dir`. Reuses the data that an earlier attempt downloaded. For a local replica,
+/// the caller must hold the `catch_up_lock` of its group.
+pub(crate) async fn fetch_raft_snapshot_from_peer(
     context: &Context,
     subject: Subject,
     name: &str,
@@ -193,7 +193,7 @@ async fn download_raft_snapshot(
         let mut incoming = IncomingState::open(&dir, subject)?;
         incoming.restart_snapshot_transfer()?;
         if let Subject::Shard(shard) = subject {
-            store.stage_local_day_files(shard, &mut incoming);
+            store.link_local_day_files_into_snapshot(shard, &mut incoming);
         }
         Ok::<_, StorageError>(incoming)
     });

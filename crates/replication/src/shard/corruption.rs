@@ -1,5 +1,5 @@
-//! Tracks this node's corrupt replicas and why they are not withdrawn yet. `membership::heal`
-//! withdraws them.
+//! Tracks this node's corrupt replicas, and why they have not been removed from their Raft groups
+//! for rebuilding yet. `membership::repair` removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -26,8 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_DAYS_PER_COMPARISON: usize = 1000;
 /// The number of samples that one step of a digest computation reads.
 const SAMPLES_PER_STEP: u64 = 100_000;
-/// The number of digested samples that count as one byte for I/O throttling, so that computing a
-/// digest takes less time than the checksum pass before it.
+/// For I/O throttling, hashing this many stored samples counts as reading one byte. Hashing a day's
+/// samples thus takes less time than the verification of its checksums that precedes it.
 const SAMPLES_PER_BYTE: u64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
@@ -87,12 +87,12 @@ pub(crate) async fn compute_day_digest<F: Future<Output = ()>>(
 ) -> Result<Option<Digest>, Failure> {
     let pool = &context.raft.pool;
     let task_shard = Arc::clone(shard);
-    let mut digest_state = pool.run_blocking(move || task_shard.begin_day_digest(day)).await??;
+    let mut digest_state = pool.run_blocking(move || task_shard.begin_hashing_samples_of_day(day)).await??;
 
     loop {
         let task_shard = Arc::clone(shard);
         let read = move || {
-            let read = task_shard.hash_next_metrics_into_digest(&mut digest_state, SAMPLES_PER_STEP);
+            let read = task_shard.hash_next_metrics_into_day_digest(&mut digest_state, SAMPLES_PER_STEP);
             (digest_state, read)
         };
         let (updated_state, read) = pool.run_blocking(read).await?;
@@ -116,7 +116,8 @@ pub(crate) fn build_day_digests_response(local: &LocalShards, requested: &[(u64,
     Response::Digests(found.collect())
 }
 
-/// Returns the hashes by replica if all digests are valid at a common log entry, otherwise `None`.
+/// Returns each replica's hash of a day's samples if the hashes are comparable, meaning that the
+/// log index ranges for which they are valid overlap. Otherwise returns `None`.
 fn replica_hashes_at_common_log_index(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
     let from = digests.values().map(|digest| digest.from).max()?;
     let until = digests.values().map(|digest| digest.until).min()?;
@@ -237,7 +238,8 @@ pub(crate) fn recheck_day_after_digest_mismatch(
         match recomputed {
             Ok(Some(digest)) if digest.hash != hash && digest.from == from => {}
             Ok(digest) => return local.digests.set_day_digest(shard, day, digest),
-            // A read error means corruption, which the read has already recorded.
+            // Failing to read the day's samples means corruption. The read has already recorded it,
+            // so it is only logged here.
             Err(failure) => return tracing::warn!(shard = shard.0, error = %failure, "failed to read a day that differs"),
         }
 

@@ -87,7 +87,8 @@ async fn fetch_day_file(
     let dir = context.data_dir.shard_repair_dir(shard);
     let mut incoming = pool.run_blocking(move || IncomingState::open(&dir, Subject::Shard(shard))).await??;
 
-    // Always fetch the file, because an already staged file may be a link to the corrupt one.
+    // Always fetch the day file from the peer, because a copy that is already in the repair
+    // directory may be a link to the corrupt local file.
     let request = FileRequest { shard, day: file.day, hash: file.id.hash };
     let mut pieces = context.peers.fetch_snapshot(source, request.encode(), PIECE_TIMEOUT).await?;
     let incomplete = || Failure::unavailable("the transfer of a day file ended early", RETRY_AFTER);

@@ -1,5 +1,5 @@
-//! Marks the first samples of series that a limit had rejected, so that aggregations do not treat
-//! their counters as new.
+//! Marks the first stored samples of series that a limit had rejected earlier, so that stream
+//! aggregations do not count their whole counter value as an increase from zero.
 
 use std::collections::HashSet;
 
@@ -18,7 +18,7 @@ pub(crate) struct RejectedSeriesLog {
     started_ms: i64,
 }
 
-fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
+fn hash_tenant_and_labels_of_new_series(batch: &ShardBatch, position: usize) -> Option<u64> {
     match batch.series.get(position)? {
         // The placement key includes the tenant, so equal labels of different tenants get different
         // keys.
@@ -28,8 +28,8 @@ fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
 }
 
 impl RejectedSeriesLog {
-    /// Records the series at the `rejected` positions of `batch`. Returns the positions of the
-    /// other series that were rejected earlier.
+    /// Remembers that a limit rejected the series at the `rejected` positions of `batch`. Returns
+    /// the positions of the series that are admitted now but were rejected in an earlier batch.
     pub(super) fn record_rejections_and_find_readmitted_series(
         &mut self,
         batch: &ShardBatch,
@@ -44,14 +44,15 @@ impl RejectedSeriesLog {
             return Vec::new();
         }
 
-        // Admitted series stay in the rejected set, because the write may fail and be retried.
+        // A series that is admitted now stays in the set of previously rejected series, so that it
+        // is recognized again if this write fails and is retried.
         let was_rejected = |position: &usize| {
             let is_known = |key: u64| self.generations.iter().any(|keys| keys.contains(&key));
             rejected.binary_search(position).is_err()
-                && new_series_key(batch, *position).is_some_and(is_known)
+                && hash_tenant_and_labels_of_new_series(batch, *position).is_some_and(is_known)
         };
         let admitted = (0..batch.series.len()).filter(was_rejected).collect();
-        self.generations[0].extend(rejected.iter().filter_map(|position| new_series_key(batch, *position)));
+        self.generations[0].extend(rejected.iter().filter_map(|position| hash_tenant_and_labels_of_new_series(batch, *position)));
         admitted
     }
 }

@@ -12,7 +12,7 @@ use crate::error::RETRY_AFTER;
 use crate::messages::{Deletion, Replacement, Request, Response};
 use crate::raft::group::LeaderError;
 use crate::shard::LocalShards;
-use crate::shard::route::{AttemptOutcome, no_leader_error};
+use crate::shard::route::{AttemptOutcome, no_shard_leader_error};
 
 /// How long a shard's leader may take to execute a request.
 const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Responds with `Refused` if that node's disk is full or its replica is unhealthy, because a retry
 /// would not help. A replica that merely lags causes a retryable error, as it may catch up soon.
-pub(crate) async fn transfer_leadership(
+pub(crate) async fn transfer_shard_leadership(
     local: &LocalShards,
     shard: ShardId,
     to: NodeId,
@@ -73,7 +73,7 @@ pub(crate) async fn transfer_leadership(
 /// Writes nothing while a member's version does not support fences, because its replicas would stop
 /// at such an entry. Until then, a scraper that was frozen may store samples after another node has
 /// taken over its targets.
-pub(crate) async fn fence_all_shards(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
+pub(crate) async fn fence_former_scrapers_on_all_shards(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
     if !local.context.cluster_state()?.supports_replica_moves() {
         return Ok(());
     }
@@ -83,8 +83,9 @@ pub(crate) async fn fence_all_shards(local: &LocalShards, fence: &Fence) -> Resu
     join_all(requests.collect::<Vec<_>>()).await.into_iter().collect()
 }
 
-/// Commits the entry that `plan` builds for the current time, if this node leads the shard.
-async fn propose_as_leader(
+/// If this node leads the shard, calls `plan` with the current time to build a Raft log entry, and
+/// commits that entry.
+async fn propose_log_entry_as_shard_leader(
     local: &LocalShards,
     shard: ShardId,
     plan: impl FnOnce(&Shard, i64) -> Result<Vec<u8>, StorageError>,
@@ -107,27 +108,27 @@ pub(crate) async fn execute_shard_request_as_leader(
     request: &Request,
 ) -> Result<Response, Failure> {
     let result = match request {
-        Request::TransferLeader { shard, to } => transfer_leadership(local, *shard, *to).await,
+        Request::TransferLeader { shard, to } => transfer_shard_leadership(local, *shard, *to).await,
         Request::Delete { shard, deletion: Deletion { tenant, selectors, range } } => {
-            propose_as_leader(local, *shard, |shard, now| {
+            propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
                 shard.build_delete_samples_entry(tenant, selectors, *range, now)
             })
             .await
         }
         Request::BeginReplacement { shard, replacement: Replacement { id, tenant, series, range } } => {
-            propose_as_leader(local, *shard, |shard, now| {
+            propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
                 shard.build_sample_replacement_begin_entry(*id, tenant, series, *range, now)
             })
             .await
         }
         Request::EndReplacement { shard, id } => {
-            propose_as_leader(local, *shard, |shard, now| {
+            propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
                 Ok(shard.build_sample_replacement_end_entry(*id, now))
             })
             .await
         }
         Request::Fence { shard, fence } => {
-            propose_as_leader(local, *shard, |shard, now| Ok(shard.build_scrape_fence_entry(fence, now)))
+            propose_log_entry_as_shard_leader(local, *shard, |shard, now| Ok(shard.build_scrape_fence_entry(fence, now)))
                 .await
         }
         _ => return Err(Failure::internal("unexpected request type for a shard leader")),
@@ -162,7 +163,7 @@ pub(crate) async fn route_request_to_shard_leader(
 
         match response {
             Ok(Response::Done) => AttemptOutcome::Done(Ok(())),
-            Ok(Response::NotLeader(leader)) => AttemptOutcome::Retry(leader, no_leader_error(shard)),
+            Ok(Response::NotLeader(leader)) => AttemptOutcome::Retry(leader, no_shard_leader_error(shard)),
             Ok(Response::Rejected(reason)) => {
                 AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY_AFTER)))
             }

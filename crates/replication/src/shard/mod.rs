@@ -176,7 +176,7 @@ impl LocalShards {
             ..Progress::default()
         };
 
-        if let Some(reason) = self.context.storage_failure() {
+        if let Some(reason) = self.context.fatal_storage_error() {
             progress.failed.push(("storage of this node".to_owned(), reason));
             return progress;
         }

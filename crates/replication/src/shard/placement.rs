@@ -8,7 +8,7 @@ use model::seam::ReplicaView;
 use model::{NodeId, ReplicaId, ShardId};
 use topology::moves::{Layout, NodeCapacity, ShardReplicas};
 use topology::replicas::Site;
-use topology::space::{NodeSpace, Space, headroom_for_retention};
+use topology::space::{NodeSpace, Space, unused_disk_fraction_for_retention};
 
 use crate::context::Context;
 use crate::maintenance::retention_record;
@@ -58,8 +58,8 @@ pub(crate) fn replica_layout_from_cluster_state(cluster: &Cluster) -> Layout {
     for (shard, replicas) in &cluster.replicas {
         let leaving: BTreeSet<NodeId> =
             replicas.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
-        // While a shard has a leaving replica, its most recently placed replica is still being
-        // transferred.
+        // While a shard has a leaving replica, count its most recently placed replica as a transfer
+        // in progress.
         if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.non_leaving_replicas(*shard).last())
         {
             *layout.incoming_transfers.entry(placed.node).or_default() += 1;
@@ -82,7 +82,7 @@ pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluste
     let mut reachable = local.context.reachable_members();
     reachable.insert(local.context.node);
     let nodes = cluster.storage_members().map(|(node, _)| node).filter(|node| reachable.contains(node));
-    let requests: Vec<_> = nodes.map(|node| request_node_report(local, node)).collect();
+    let requests: Vec<_> = nodes.map(|node| request_node_status_and_replica_sizes(local, node)).collect();
     let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
 
     let mut layout = replica_layout_from_cluster_state(cluster);
@@ -117,23 +117,23 @@ pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluste
     });
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
     let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
-    // While the size limit is suspended, a full node does not mean that the cluster's retention is
-    // bounded by size.
+    // While the `retention-size` limit is suspended, a full node does not mean that the cluster's
+    // retention is bounded by size.
     if retention_record::load_retention_record(&local.context)
         .is_none_or(|(_, state)| !state.is_limit_suspended)
     {
-        space.cap_headroom_at_that_of_fullest_node();
+        space.allow_nodes_to_match_fullest_node();
     }
     layout.space = Some(space);
 
     (layout, loads)
 }
 
-async fn request_node_report(local: &LocalShards, node: NodeId) -> Option<(NodeId, NodeReport)> {
+async fn request_node_status_and_replica_sizes(local: &LocalShards, node: NodeId) -> Option<(NodeId, NodeReport)> {
     let context = &local.context;
     let loads = async {
         if node == context.node {
-            return measure_local_replicas(context).await;
+            return measure_local_replica_sizes(context).await;
         }
         match context
             .send_request(node, &Request::Loads, LOADS_TIMEOUT.max(context.raft.timeouts.rpc_timeout))
@@ -170,8 +170,8 @@ fn compute_node_disk_space(
 
     let mut used = 0;
     for (shard, replica, _) in cluster.replicas_on(node) {
-        // A shard without a quorum has no ready replica and does not grow, so the size of this
-        // node's voting replica is valid too.
+        // Also accept the size that this node's voting replica reports although it may not be
+        // ready: a shard without a quorum has no ready replica, and does not grow.
         let local_load =
             report.loads.get(&shard).filter(|_| report.reported_replica_status(replica).is_voter);
         used += loads.get(&shard).max(local_load)?.0;
@@ -180,14 +180,14 @@ fn compute_node_disk_space(
     Some(NodeSpace {
         used,
         capacity: stored.saturating_add(disk.free),
-        limit: size_limit(context, cluster, disk),
-        headroom: headroom_for_retention(cluster.settings.retention_or_default()),
+        limit: retention_size_limit_bytes(context, cluster, disk),
+        headroom: unused_disk_fraction_for_retention(cluster.settings.retention_or_default()),
     })
 }
 
 /// Returns the size limit in bytes of a node with the given `disk`. While a change of the limit is
 /// pending, the lower of the old and new values applies.
-pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
+pub(crate) fn retention_size_limit_bytes(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
     let in_force = retention_record::load_retention_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 
@@ -195,7 +195,7 @@ pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) 
 }
 
 /// Returns the total and free space of this node's disk, if its size is known.
-pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
+pub(crate) fn local_disk_space(context: &Context) -> Option<DiskSpace> {
     #[cfg(test)]
     if let total @ 1.. = context.config.simulated_disk.load(std::sync::atomic::Ordering::Relaxed) {
         return Some(DiskSpace { total, free: total.saturating_sub(context.store.disk_bytes()) });
@@ -207,7 +207,7 @@ pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
 
 /// Returns the shard id, the bytes on disk and the number of series in memory of each local
 /// replica.
-pub(crate) async fn measure_local_replicas(context: &Context) -> Vec<(ShardId, u64, u64)> {
+pub(crate) async fn measure_local_replica_sizes(context: &Context) -> Vec<(ShardId, u64, u64)> {
     let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.state_machine() {
         Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
         Target::Meta(_) => None,

@@ -31,7 +31,7 @@ impl RejectedReplacement {
         *self.0.lock() = (shards, context.clock.monotonic_time());
     }
 
-    fn recently_rejected_shards(&self, context: &Context) -> Vec<ShardId> {
+    fn shards_of_recently_rejected_node_replacement(&self, context: &Context) -> Vec<ShardId> {
         let (shards, rejected_at) = &*self.0.lock();
         if context.clock.monotonic_time() < *rejected_at + REJECTION_LIFETIME {
             shards.clone()
@@ -46,18 +46,18 @@ pub(crate) fn format_shard_list(shards: &[ShardId]) -> String {
     shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn read_shards_waiting_for_space(context: &Context) -> Result<String, Failure> {
+fn read_shards_waiting_for_disk_space(context: &Context) -> Result<String, Failure> {
     let stored = context.store.meta_table().get(WAITING_KEY)?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&stored).into_owned())
 }
 
 /// Stores the list of shards that wait for disk space in the meta state, if the list has changed.
-pub(crate) async fn publish_shards_waiting_for_space(
+pub(crate) async fn store_shards_waiting_for_disk_space(
     context: &Context,
     shards: &[ShardId],
 ) -> Result<(), Failure> {
     let shards = format_shard_list(shards);
-    if shards == read_shards_waiting_for_space(context)? {
+    if shards == read_shards_waiting_for_disk_space(context)? {
         return Ok(());
     }
 
@@ -73,10 +73,10 @@ pub(crate) async fn publish_shards_waiting_for_space(
 }
 
 /// Returns the messages about placement problems for the cluster status.
-pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
+pub(crate) fn replica_placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
     let context = &local.context;
     let mut notes = Vec::new();
-    match read_shards_waiting_for_space(context) {
+    match read_shards_waiting_for_disk_space(context) {
         Ok(shards) if shards.is_empty() => {}
         Ok(shards) => notes.push(format!(
             "shards {shards} are {WAITING_FOR_SPACE}: no node in the zone that needs a new replica reports enough room on its \
@@ -85,7 +85,7 @@ pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
     }
 
-    let rejected = local.rejected_replacement.recently_rejected_shards(context);
+    let rejected = local.rejected_replacement.shards_of_recently_rejected_node_replacement(context);
     if !rejected.is_empty() {
         notes.push(format!(
             "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: enlarge its disk",
@@ -105,7 +105,7 @@ pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<
 }
 
 /// Updates the metrics on zones and on shards that wait for space.
-pub(super) fn update_placement_metrics(local: &LocalShards, cluster: &Cluster) {
+pub(super) fn update_replica_placement_metrics(local: &LocalShards, cluster: &Cluster) {
     let context = &local.context;
     let metrics = &context.metrics;
     let layout = replica_layout_from_cluster_state(cluster);
@@ -114,8 +114,8 @@ pub(super) fn update_placement_metrics(local: &LocalShards, cluster: &Cluster) {
 
     // If the list of waiting shards cannot be read, the gauge keeps its last value. The cluster
     // status reports the error.
-    if let Ok(shards) = read_shards_waiting_for_space(context) {
-        let rejected = local.rejected_replacement.recently_rejected_shards(context).len();
+    if let Ok(shards) = read_shards_waiting_for_disk_space(context) {
+        let rejected = local.rejected_replacement.shards_of_recently_rejected_node_replacement(context).len();
         metrics.waiting_for_space.set(shards.split_terminator(',').count().max(rejected) as i64);
     }
 }

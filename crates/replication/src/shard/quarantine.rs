@@ -1,4 +1,5 @@
-//! Quarantine: a replica whose state differs from the quorum's stops serving and is rebuilt (I7, I17).
+//! Quarantine: a replica whose state differs from the quorum's stops serving and is rebuilt
+//! (invariants I7 and I17).
 //!
 //! 1. The quarantine is recorded on disk, reads are blocked, and the leadership is transferred.
 //! 2. The old state is saved, a snapshot is fetched from a healthy replica, and the replica
@@ -50,7 +51,7 @@ pub(crate) struct QuarantineRecord {
     pub(crate) index: u64,
     /// The diverged replica's state hash at the log index `index`.
     pub(crate) local_hash: u64,
-    /// The quorum's state hash at the log index `index`.
+    /// The hash of the shard's state that a quorum of replicas had at the Raft log index `index`.
     pub(crate) quorum_hash: u64,
     /// The replicas whose state had the quorum's hash.
     pub(crate) healthy: Vec<u64>,
@@ -179,7 +180,7 @@ impl Quarantine {
 
     /// Returns the directory for the saved state of a diverged replica. The names sort by detection
     /// time.
-    fn saved_state_dir(&self, record: &QuarantineRecord) -> PathBuf {
+    fn diverged_replica_copy_dir(&self, record: &QuarantineRecord) -> PathBuf {
         self.dir.join(format!(
             "state-{:015}-shard-{}-replica-{}",
             record.detected_ms, record.shard, record.replica
@@ -222,10 +223,10 @@ pub(crate) async fn quarantine_replica(
         return;
     }
 
-    // From now on all reads from the replica fail, including those of running queries.
+    // From now on all reads from the quarantined replica fail, including those of running queries.
     shard.set_read_rejection_reason(Some(reason.clone()));
     local.context.metrics.quarantines.inc();
-    state_comparison::update_divergence_metrics(local);
+    state_comparison::update_diverged_replica_metrics(local);
     tracing::error!(shard = id.0, replica, index = record.index, %reason, "quarantining a replica");
 
     let task_record = record.clone();
@@ -269,7 +270,7 @@ pub(crate) async fn rebuild_quarantined_replica(
 ) {
     let mut attempt = 0;
     while !local.context.stopping.load(Ordering::Relaxed) {
-        match try_rebuild_replica(local, shard, replica, attempt).await {
+        match try_rebuild_quarantined_replica(local, shard, replica, attempt).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(shard = shard.0, %error, "a replica stays in quarantine"),
         }
@@ -278,7 +279,7 @@ pub(crate) async fn rebuild_quarantined_replica(
     }
 }
 
-async fn try_rebuild_replica(
+async fn try_rebuild_quarantined_replica(
     local: &Arc<LocalShards>,
     id: ShardId,
     replica: ReplicaId,
@@ -301,14 +302,14 @@ async fn try_rebuild_replica(
     let group = if record.is_fetched {
         group
     } else {
-        save_diverged_state(local, &shard, &record).await;
+        save_diverged_replica_data_for_inspection(local, &shard, &record).await;
         let others = state_comparison::other_raft_group_members(&group);
         let from = pick_snapshot_source(&group, &others, &record, attempt)
             .ok_or_else(|| to_group_error(&"no healthy replica is known"))?;
-        replace_state_from_peer(local, id, &group, from).await?
+        restart_replica_from_peer_snapshot(local, id, &group, from).await?
     };
-    if !catch_up_and_compare_with_quorum(&local.context, &group).await? {
-        persist_snapshot_fetched_flag(local, replica, false).await?;
+    if !catch_up_and_compare_replica_state_with_quorum(&local.context, &group).await? {
+        persist_quarantine_snapshot_fetched_flag(local, replica, false).await?;
         return Err(to_group_error(&"the fetched state also differs from the quorum's"));
     }
 
@@ -321,7 +322,7 @@ async fn try_rebuild_replica(
     removed.await.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))?;
 
     local.quarantine.records.lock().remove(&replica.0);
-    state_comparison::update_divergence_metrics(local);
+    state_comparison::update_diverged_replica_metrics(local);
     shard.set_read_rejection_reason(None);
     group.raft().runtime_config().elect(true);
     tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
@@ -329,7 +330,7 @@ async fn try_rebuild_replica(
 }
 
 /// Fetches a snapshot from the node `from` and restarts the replica on it.
-async fn replace_state_from_peer(
+async fn restart_replica_from_peer_snapshot(
     local: &Arc<LocalShards>,
     id: ShardId,
     group: &Arc<Group>,
@@ -342,7 +343,7 @@ async fn replace_state_from_peer(
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
-    let fetched = catch_up::fetch_snapshot(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
+    let fetched = catch_up::fetch_raft_snapshot_from_peer(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
     let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| to_group_error(&error))?)?;
     let snapshot_log_id = snapshot_log_id.ok_or_else(|| to_group_error(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
@@ -356,18 +357,18 @@ async fn replace_state_from_peer(
         .context
         .raft
         .pool
-        .run_blocking(move || purge_log_to_snapshot(&log, group_id, snapshot_log_id))
+        .run_blocking(move || purge_raft_log_up_to_snapshot(&log, group_id, snapshot_log_id))
         .await;
 
     // Restart the replica even if purging its Raft log failed. If the log was purged up to the
     // fetched snapshot, the replica installs that snapshot when it starts.
     let (group, _) = start_replica(local, id, replica, None).await?;
     purged.map_err(|error| to_group_error(&error))??;
-    persist_snapshot_fetched_flag(local, replica, true).await?;
+    persist_quarantine_snapshot_fetched_flag(local, replica, true).await?;
     Ok(group)
 }
 
-async fn persist_snapshot_fetched_flag(
+async fn persist_quarantine_snapshot_fetched_flag(
     local: &Arc<LocalShards>,
     replica: ReplicaId,
     fetched: bool,
@@ -384,7 +385,7 @@ async fn persist_snapshot_fetched_flag(
     written.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))
 }
 
-async fn catch_up_and_compare_with_quorum(
+async fn catch_up_and_compare_replica_state_with_quorum(
     context: &Context,
     group: &Group,
 ) -> Result<bool, ReplicationError> {
@@ -414,7 +415,7 @@ fn pick_snapshot_source(
 
 /// Purges the log up to the position of the snapshot that is about to be installed. Fails if the
 /// log is already purged beyond it. Blocks.
-fn purge_log_to_snapshot(
+fn purge_raft_log_up_to_snapshot(
     log: &storage::log::Wal,
     group: GroupId,
     snapshot_log_id: LogId,
@@ -427,20 +428,20 @@ fn purge_log_to_snapshot(
 
 /// Saves the diverged state for inspection, unless it is saved already or the disk is full. Removes
 /// all but the newest saved states.
-async fn save_diverged_state(local: &Arc<LocalShards>, shard: &Arc<Shard>, record: &QuarantineRecord) {
+async fn save_diverged_replica_data_for_inspection(local: &Arc<LocalShards>, shard: &Arc<Shard>, record: &QuarantineRecord) {
     let shard = Arc::clone(shard);
     let record = record.clone();
     let task_local = Arc::clone(local);
     let saved = local.context.raft.pool.run_blocking(move || {
         let quarantine = &task_local.quarantine;
-        let dir = quarantine.saved_state_dir(&record);
+        let dir = quarantine.diverged_replica_copy_dir(&record);
         let mut incoming = IncomingState::open(&dir, Subject::Shard(record.shard))?;
         if incoming.is_complete() {
             return Ok(());
         }
 
         incoming.restart_snapshot_transfer()?;
-task_local.context.store.stage_local_day_files(record.shard, &mut incoming);
+task_local.context.store.link_local_day_files_into_snapshot(record.shard, &mut incoming);
 let mut failure = task_local.context.disk_guard.check_writable().err();
         let exported = failure.is_none().then(|| {
             shard.export_snapshot(&incoming.hashes_of_received_snapshot_data().into_iter().collect(), &mut |piece| {

@@ -43,7 +43,7 @@ impl LaggingReplicas {
 }
 
 /// Checks which local replicas lag behind their leaders, and updates the readiness metric.
-pub(crate) fn update_readiness(local: &LocalShards) {
+pub(crate) fn update_replica_lag_and_readiness_metric(local: &LocalShards) {
     let context = &local.context;
     let meta = context.meta.load_full();
     let shards = local.ready_shards();
@@ -58,7 +58,7 @@ pub(crate) fn update_readiness(local: &LocalShards) {
 /// Returns why the node is not ready, or `None` if it is ready.
 pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
     let context = &local.context;
-    if let Some(reason) = context.storage_failure() {
+    if let Some(reason) = context.fatal_storage_error() {
         return Some(reason);
     }
 

@@ -31,14 +31,14 @@ pub(crate) struct Restarts {
 
 /// Returns the delay before a replica is restarted, given the number of its recent restarts in
 /// `attempts`.
-pub(crate) fn restart_backoff(attempts: u32) -> Duration {
+pub(crate) fn replica_restart_backoff(attempts: u32) -> Duration {
     BACKOFF_RANGE.0.saturating_mul(1 << attempts.min(10)).min(BACKOFF_RANGE.1)
 }
 
 impl Restarts {
-    /// Claims a replica for a restart and returns the number of its recent restarts. Returns `None`
-    /// if a restart is already in progress.
-    pub(crate) fn begin_restart(&self, replica: u64, now: Duration) -> Option<u32> {
+    /// Marks a stopped replica as restarting and returns the number of its recent restarts. Returns
+    /// `None` if a restart is already in progress.
+    pub(crate) fn begin_replica_restart(&self, replica: u64, now: Duration) -> Option<u32> {
         let mut attempts = self.attempts.lock();
         let count = match attempts.get(&replica) {
             Some((_, None)) => return None,
@@ -51,7 +51,7 @@ impl Restarts {
 
     /// Returns true only for the first call, so that a node starts only one task that watches for
     /// stopped replicas.
-    pub(crate) fn try_claim_monitor_task(&self) -> bool {
+    pub(crate) fn claim_start_of_stopped_replica_monitor(&self) -> bool {
         !self.is_monitor_started.swap(true, Ordering::Relaxed)
     }
 
@@ -71,12 +71,12 @@ impl Restarts {
     }
 
     /// Returns the shards whose local replica has stopped.
-    pub(crate) fn stopped_shards(&self) -> BTreeSet<ShardId> {
+    pub(crate) fn shards_with_stopped_local_replica(&self) -> BTreeSet<ShardId> {
         self.stopped.lock().values().filter_map(|(shard, _)| *shard).collect()
     }
 
     /// Records that the restart of a replica succeeded or was abandoned at `now`.
-    pub(crate) fn end_restart(&self, replica: u64, now: Duration) {
+    pub(crate) fn end_replica_restart(&self, replica: u64, now: Duration) {
         self.stopped.lock().remove(&replica);
         if let Some((_, last)) = self.attempts.lock().get_mut(&replica) {
             *last = Some(now);
@@ -105,18 +105,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_grows_to_a_minute_and_resets_after_a_healthy_period() {
-        let backoffs: Vec<u64> = (0..8).map(|tries| restart_backoff(tries).as_secs()).collect();
+    fn replica_restart_backoff_grows_to_a_minute_and_resets_after_a_healthy_period() {
+        let backoffs: Vec<u64> = (0..8).map(|tries| replica_restart_backoff(tries).as_secs()).collect();
         assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
 
         let second = Duration::from_secs;
         let restarts = Restarts::default();
-        assert_eq!(restarts.begin_restart(7, second(1)), Some(0));
-        assert_eq!(restarts.begin_restart(7, second(2)), None, "a restart is in progress");
-        restarts.end_restart(7, second(5));
-        assert_eq!(restarts.begin_restart(7, second(9)), Some(1));
-        restarts.end_restart(7, second(10));
-        assert_eq!(restarts.begin_restart(7, second(10) + BACKOFF_RESET_AFTER), Some(0));
+        assert_eq!(restarts.begin_replica_restart(7, second(1)), Some(0));
+        assert_eq!(restarts.begin_replica_restart(7, second(2)), None, "a restart is in progress");
+        restarts.end_replica_restart(7, second(5));
+        assert_eq!(restarts.begin_replica_restart(7, second(9)), Some(1));
+        restarts.end_replica_restart(7, second(10));
+        assert_eq!(restarts.begin_replica_restart(7, second(10) + BACKOFF_RESET_AFTER), Some(0));
     }
 
     #[test]

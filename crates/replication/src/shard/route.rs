@@ -148,7 +148,7 @@ impl LocalShards {
 
                 match response {
                     Err(ShardWriteError::NotLeader { leader }) => {
-                        AttemptOutcome::Retry(leader, no_leader_error(shard))
+                        AttemptOutcome::Retry(leader, no_shard_leader_error(shard))
                     }
                     response => AttemptOutcome::Done(response),
                 }
@@ -167,7 +167,7 @@ impl LocalShards {
             let failure = Failure::unavailable("the node is stopping", RETRY_AFTER);
             return Err(ShardWriteError::Failed(failure));
         }
-        if let Some(reason) = self.context.storage_failure() {
+        if let Some(reason) = self.context.fatal_storage_error() {
             // No write can succeed until an operator repairs the disk, so fail immediately.
             return Err(ShardWriteError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
         }
@@ -338,7 +338,7 @@ impl LocalShards {
                 match index {
                     Ok(index) => AttemptOutcome::Done(index),
                     Err(LeaderError::NotLeader(leader)) => {
-                        AttemptOutcome::Retry(leader, no_leader_error(shard))
+                        AttemptOutcome::Retry(leader, no_shard_leader_error(shard))
                     }
                     Err(LeaderError::Failed(failure)) => AttemptOutcome::Retry(None, failure),
                 }
@@ -370,7 +370,7 @@ impl LocalShards {
                 .spawn(async move { this.send_queued_read_index_requests(node).await });
         }
 
-        let timed_out = || LeaderError::Failed(no_leader_error(shard));
+        let timed_out = || LeaderError::Failed(no_shard_leader_error(shard));
         match tokio::time::timeout(timeout, receiver).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) | Err(_) => Err(timed_out()),
@@ -434,7 +434,7 @@ impl LocalShards {
         let mut redirect = None;
         let mut round = 0_usize;
         let mut previous_node: Option<NodeId> = None;
-        let mut failure = no_leader_error(shard);
+        let mut failure = no_shard_leader_error(shard);
         let mut quorum_lost = std::pin::pin!(self.context.wait_for_quorum_loss(shard));
 
         loop {
@@ -454,8 +454,8 @@ impl LocalShards {
                 return Err(Failure::unavailable(reason, RETRY_AFTER));
             };
 
-            // Without a local replica, this node does not learn of leader changes, so it abandons
-            // an unresponsive node sooner.
+            // Without a local replica of the shard, this node does not learn of Raft leader
+            // changes, so it uses a shorter timeout per attempt before it tries another node.
             let local_replica = self.context.local_raft_group_of_shard(shard);
             let attempt_timeout = if local_replica.is_some() {
                 remaining
@@ -465,7 +465,7 @@ impl LocalShards {
             let result = tokio::select! {
                 result = attempt(node, attempt_timeout) => result,
                 leader = self.wait_for_other_leader(local_replica.as_deref(), node) => {
-                    AttemptOutcome::Retry(Some(leader), no_leader_error(shard))
+                    AttemptOutcome::Retry(Some(leader), no_shard_leader_error(shard))
                 }
                 failure = &mut quorum_lost => return Err(failure),
             };
@@ -515,8 +515,8 @@ impl LocalShards {
     fn probable_leader(&self, shard: ShardId, round: usize) -> Option<NodeId> {
         let local_replica = self.context.local_raft_group_of_shard(shard);
         if let Some((_, leader)) = local_replica.as_ref().and_then(|group| group.known_leader()) {
-            // An unreachable leader is still reported until a new one is elected, so every fourth
-            // round tries another node.
+            // The local replica keeps naming an unreachable leader until a new one is elected, so
+            // every fourth attempt tries another node.
             if round % 4 != 3 {
                 return Some(leader);
             }
@@ -531,7 +531,7 @@ impl LocalShards {
 
         let mut nodes = self.context.replica_nodes(shard);
         if nodes.len() > 1
-            && (self.ready_replica(shard).is_none() || self.context.storage_failure().is_some())
+            && (self.ready_replica(shard).is_none() || self.context.fatal_storage_error().is_some())
         {
             // A local replica that is not ready or has lost its WAL cannot lead, and trying it
             // would only cause a wait.
@@ -588,12 +588,12 @@ impl LocalShards {
             Failure::unavailable(reason, RETRY_AFTER)
         };
 
-        let (last_contact, committed) = self.context.last_contact.get(handle.group.id.0).ok_or_else(stale)?;
+        let (last_contact, committed) = self.context.last_contact.leader_contact_time_and_commit_index(handle.group.id.0).ok_or_else(stale)?;
         let remaining = age.checked_sub(last_contact.elapsed()).ok_or_else(stale)?;
         handle.group.wait_applied(committed, remaining.min(self.context.config.leader_wait)).await
     }
 }
 
-pub(super) fn no_leader_error(shard: ShardId) -> Failure {
+pub(super) fn no_shard_leader_error(shard: ShardId) -> Failure {
     Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER)
 }

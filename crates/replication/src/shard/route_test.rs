@@ -40,7 +40,7 @@ async fn start_node(config: ReplicationConfig) -> (Arc<Replication>, String) {
     (node, advertise)
 }
 
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn poll_until_condition_or_panic(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
@@ -49,7 +49,7 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
 }
 
 /// Reads the whole shard linearizably through `node`.
-async fn read_through_node(node: &Replication) -> Vec<(usize, i64)> {
+async fn read_shard_samples_through_node(node: &Replication) -> Vec<(usize, i64)> {
     read_samples_on_blocking_thread(node.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap()).await
 }
 
@@ -60,7 +60,7 @@ async fn read_samples_on_blocking_thread(source: Arc<dyn SeriesSource>) -> Vec<(
         .unwrap()
 }
 
-fn select_test_metric_request() -> SelectRequest {
+fn select_request_for_test_metric() -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("__name__", MatchOp::Equal, "m").unwrap()],
@@ -74,7 +74,7 @@ fn select_test_metric_request() -> SelectRequest {
 async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<Replication>, String) {
     let first = ReplicationConfig { node_name: "a".to_owned(), ..replication_config_for_tests(dirs[0]) };
     let (a, address) = start_node(first).await;
-    wait_until("a is ready", async || a.is_caught_up()).await;
+    poll_until_condition_or_panic("a is ready", async || a.is_caught_up()).await;
 
     let second = ReplicationConfig {
         node_name: "b".to_owned(),
@@ -83,13 +83,13 @@ async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<
         ..replication_config_for_tests(dirs[1])
     };
     let (b, _) = start_node(second).await;
-    wait_until("b is ready", async || b.is_caught_up()).await;
+    poll_until_condition_or_panic("b is ready", async || b.is_caught_up()).await;
     assert!(b.state_hashes().is_empty(), "the second node has no replica");
     (a, b, address)
 }
 
 #[test]
-fn a_node_without_replicas_writes_and_reads_through_the_others() {
+fn a_node_without_replicas_forwards_writes_and_reads_to_other_nodes() {
     run_async_test(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (a, b, _) = start_two_nodes([dirs[0].path(), dirs[1].path()]).await;
@@ -98,15 +98,15 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
             let report = b.write(SHARD, build_test_write_batch(0..20, step)).await.unwrap();
             assert!(report.rejected.is_empty() && report.refs.iter().all(Option::is_some), "{report:?}");
             // Acknowledged writes are visible immediately, on any node.
-            assert_eq!(read_through_node(&b).await, expected_samples(20, step + 1));
+            assert_eq!(read_shard_samples_through_node(&b).await, expected_samples(20, step + 1));
         }
 
         assert_eq!(read_shard_samples(&a, SHARD).await, expected_samples(20, 10));
         let source = b.snapshot(SHARD, ReadLevel::MaxStaleness(Duration::from_secs(5))).await.unwrap();
         assert_eq!(read_samples_on_blocking_thread(source).await, expected_samples(20, 10));
 
-        // Concurrent reads of all shards share read index requests. Label queries are routed the
-        // same way.
+        // Exercise concurrent linearizable reads of all shards, which share Raft read index
+        // requests. Then check that label queries also reach the node with the replicas.
         let shards = b.shard_map().load().all_shards();
         let reads =
             (0..50).flat_map(|_| shards.iter().map(|shard| b.snapshot(*shard, ReadLevel::Linearizable)));
@@ -115,7 +115,7 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
         }
 
         let source = b.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap();
-        let names = tokio::task::spawn_blocking(move || source.label_names(&select_test_metric_request(), 0))
+        let names = tokio::task::spawn_blocking(move || source.label_names(&select_request_for_test_metric(), 0))
             .await
             .unwrap();
         assert_eq!(names.unwrap(), ["__name__", "instance", "job", "n"]);
@@ -139,7 +139,7 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
             b.parts.local.router.set_cached_leader_for_test(SHARD, NodeId(wrong_leader));
             b.write(SHARD, build_test_write_batch(0..3, step)).await.unwrap();
             b.parts.local.router.set_cached_leader_for_test(SHARD, NodeId(wrong_leader));
-            assert_eq!(read_through_node(&b).await, expected_samples(3, step + 1));
+            assert_eq!(read_shard_samples_through_node(&b).await, expected_samples(3, step + 1));
         }
 
         // Without the leader, the write fails in time with a retryable error that names the shard.
@@ -166,9 +166,9 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
             ..replication_config_for_tests(dirs[0].path())
         };
         let (a, _) = start_node(restart_config).await;
-        wait_until("writes resume", async || b.write(SHARD, build_test_write_batch(0..3, 3)).await.is_ok())
+        poll_until_condition_or_panic("writes resume", async || b.write(SHARD, build_test_write_batch(0..3, 3)).await.is_ok())
             .await;
-        assert_eq!(read_through_node(&b).await, expected_samples(3, 4));
+        assert_eq!(read_shard_samples_through_node(&b).await, expected_samples(3, 4));
 
         b.shutdown().await.unwrap();
         a.shutdown().await.unwrap();

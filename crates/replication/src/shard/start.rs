@@ -53,7 +53,7 @@ pub(crate) async fn start_replica(
     let context = Arc::clone(&local.context);
     let opened = local.context.raft.pool.run_blocking(move || {
         // First install a snapshot that was fetched but not installed before the last shutdown.
-        catch_up::finish_interrupted_install(&context, storage::Subject::Shard(shard), replica)?;
+        catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Shard(shard), replica)?;
         store.get_or_open_shard(shard, replica).map_err(ReplicationError::from)
     });
     let opened = opened.await.map_err(|error| to_group_error(&error))??;

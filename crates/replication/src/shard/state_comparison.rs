@@ -133,7 +133,8 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
 
     let local_results = results.remove(&context.node).unwrap_or_default();
     let notifications = results.into_iter().map(|(node, results)| async move {
-        // A node that misses this comparison result receives a new one after the next comparison.
+        // A failure to send the result of the replica comparison is only logged, because the node
+        // gets a new result after the next periodic comparison.
         if let Err(failure) =
             context.send_request(node, &Request::ComparisonResults(results), COMPARISON_TIMEOUT).await
         {
@@ -198,11 +199,11 @@ pub(crate) async fn apply_replica_comparison_results(
         }
     }
 
-    update_divergence_metrics(local);
+    update_diverged_replica_metrics(local);
 }
 
 /// Updates the metrics of diverged and quarantined replicas.
-pub(crate) fn update_divergence_metrics(local: &LocalShards) {
+pub(crate) fn update_diverged_replica_metrics(local: &LocalShards) {
     let quarantined = local.quarantine.len();
     let diverged = local.diverged.0.lock().len() + quarantined;
     let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
@@ -240,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_quorum_of_at_least_three_voters_decides_the_correct_state() {
+    fn only_a_quorum_of_at_least_three_voters_decides_which_replica_state_hash_is_correct() {
         let verdict = |voters: &[u64], hashes: &[(u64, u64)]| {
             find_quorum_state_hash(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
         };

@@ -76,7 +76,7 @@ impl Connectivity {
 pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
     let is_disk_full = local.context.disk_guard.is_full();
     // After a storage failure, no local replica accepts entries.
-    let storage_failed = local.context.storage_failure().is_some();
+    let storage_failed = local.context.fatal_storage_error().is_some();
 
     let groups = local.context.groups.read();
     let mut replicas: BTreeMap<u64, ReplicaView> = groups
@@ -123,7 +123,7 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
         reachable_peers: Some(local.context.reachable_members_without_connect_failures()),
         poorly_connected: local.connectivity.is_poorly_connected(),
         incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
-        disk: placement::disk_space(&local.context),
+        disk: placement::local_disk_space(&local.context),
         corrupt_shards: local
             .corrupt
             .list_corrupt_replicas()
@@ -146,7 +146,7 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
             .len(),
     ));
 
-    let stopped = local.restarts.stopped_shards();
+    let stopped = local.restarts.shards_with_stopped_local_replica();
     let mut led_shards = 0;
     let mut leaderless = stopped.len();
     let mut under_replicated = 0;
@@ -175,7 +175,7 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     metrics.led_shards.set(gauge(led_shards));
     metrics.leaderless_shards.set(gauge(leaderless));
     metrics.under_replicated_shards.set(gauge(under_replicated));
-    placement_report::update_placement_metrics(local, &cluster);
+    placement_report::update_replica_placement_metrics(local, &cluster);
 }
 
 impl LocalShards {

@@ -26,7 +26,7 @@ const CONCURRENCY: usize = 8;
 
 /// Registers the handler that responds to TSDB status requests for this node's replicas.
 pub(crate) fn register_tsdb_status_handler(local: &Arc<LocalShards>, coordinator: &Coordinator) {
-    coordinator.register_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
+    coordinator.register_peer_request_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
 }
 
 struct StatusResponder(Weak<LocalShards>);
@@ -50,7 +50,7 @@ impl Responder for StatusResponder {
             };
             let is_current = matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Ok(())));
 
-            let mut status = run_blocking(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
+            let mut status = run_on_blocking_thread(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
             status.push(is_current.into());
             Ok(status)
         })
@@ -67,7 +67,7 @@ pub(crate) async fn collect_tsdb_status(
 ) -> Result<StorageStatus, Failure> {
     let shards = local.context.shard_map.load().all_shards();
     let request_shard =
-        |shard| async move { (shard, request_shard_status(local, coordinator, shard, tenant).await) };
+        |shard| async move { (shard, request_tsdb_status_of_shard(local, coordinator, shard, tenant).await) };
     let mut responses = futures::stream::iter(shards).map(request_shard).buffered(CONCURRENCY);
 
     let mut sum = StatusSum::default();
@@ -79,18 +79,18 @@ pub(crate) async fn collect_tsdb_status(
                     warnings
                         .push(format!("shard {shard} may be behind: its leader has not confirmed its state"));
                 }
-                sum = run_blocking(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
+                sum = run_on_blocking_thread(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
             }
             Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
         }
     }
 
-    run_blocking(move || Ok(StorageStatus { warnings, ..sum.into_tsdb_status(limit) })).await
+    run_on_blocking_thread(move || Ok(StorageStatus { warnings, ..sum.into_tsdb_status(limit) })).await
 }
 
 /// Requests the status of a shard from one replica after the other, the local one first, and
 /// returns the first successful response.
-async fn request_shard_status(
+async fn request_tsdb_status_of_shard(
     local: &LocalShards,
     coordinator: &Coordinator,
     shard: ShardId,
@@ -111,7 +111,7 @@ async fn request_shard_status(
     Err(reason)
 }
 
-async fn run_blocking<T: Send + 'static>(
+async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))?

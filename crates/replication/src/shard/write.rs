@@ -124,9 +124,10 @@ impl BatchTimer {
         }
     }
 
-    /// Returns when a shard may propose batches that have waited since `since`, given that its last
-    /// proposal was at `last`. A tick that has just passed while the previous entry was in flight
-    /// still counts; otherwise a small delay would cost a whole interval.
+    /// Returns when a shard may propose write batches that have waited since `since`, given that
+    /// its last Raft proposal was at `last`. A tick of the batch timer that has just passed while
+    /// the previous entry was in flight can still be used; otherwise a small delay would postpone
+    /// the proposal by a whole interval.
     fn next_proposal_time(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
         match last.filter(|last| now.duration_since(*last) < self.interval * IDLE_TICKS) {
             // Propose at least half an interval after the last proposal, so that the same timer
@@ -264,8 +265,8 @@ struct Proposer {
     entry_bytes: usize,
     timer: BatchTimer,
     leader_wait: Duration,
-    /// The Raft term for which `shard` currently builds log entries. `None` if `begin_term` must
-    /// first reset the state from which they are built.
+    /// The Raft term for which `shard` currently builds log entries. `None` if `Shard::begin_term`
+    /// must first discard the entries that were built but not applied.
     term: Option<u64>,
 }
 
@@ -321,8 +322,8 @@ impl Proposer {
                             pending.push(queued);
                         }
                         None => {
-                            // The shard has stopped. Dropping the responders notifies the writers
-                            // that still wait.
+                            // The shard has stopped. Returning drops the response channels, which
+                            // notifies the callers that still wait for their writes.
                             while in_flight.next().await.is_some() {}
                             return;
                         }
@@ -351,8 +352,8 @@ impl Proposer {
         }
     }
 
-    /// Waits until this replica leads, prepares the shard for planning in that term, and returns
-    /// the term.
+    /// Waits until this replica is the Raft leader, prepares the shard to build log entries in that
+    /// term, and returns the term.
     async fn wait_for_leadership_and_begin_term(
         &mut self,
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
@@ -385,8 +386,9 @@ impl Proposer {
 
     fn forget_term_unless_proposal_committed(&mut self, outcome: &ProposalOutcome) {
         if !outcome.committed {
-            // The entry may or may not be committed, so the shard must begin the term again before
-            // it builds the next entry.
+            // It is unknown whether the Raft entry will be committed, so later entries cannot build
+            // on it. Clearing the term forces a call of `Shard::begin_term`, which discards
+            // unapplied entries.
             self.term = None;
         }
     }
@@ -429,7 +431,7 @@ impl Proposer {
         let metrics = Arc::clone(&self.metrics);
         in_flight.push(Box::pin(async move {
             let started = Instant::now();
-            let result = group.propose_in_order(Bytes::from(entry), term).await;
+            let result = group.propose_entry_immediately_or_fail(Bytes::from(entry), term).await;
             metrics.commit_seconds.observe(started.elapsed().as_secs_f64());
 
             let committed = result.is_ok();
@@ -457,12 +459,13 @@ impl Proposer {
         }));
     }
 
-    /// Fails the batches of an entry whose size, `bytes`, is over the limit. The largest batch gets
-    /// an error that names a metric, and the others are retried. `route_write` splits batches by an
-    /// estimate before they get here, and then splits the rejected one into smaller pieces.
+    /// Fails the write batches of a Raft log entry whose size, `bytes`, is over the limit. The
+    /// largest batch gets an error that names one of its metrics, and the others are retried.
+    /// `route_write` splits batches by their estimated size beforehand, and splits the rejected one
+    /// further.
     fn reject_oversized_log_entry(&mut self, queued: Vec<QueuedBatch>, bytes: usize) {
-        // Make the shard begin the term again, which releases the ids allocated for the rejected
-        // entry.
+        // Clearing the term forces a call of `Shard::begin_term`, which discards the rejected log
+        // entry and releases the ids allocated for it.
         self.term = None;
 
         let largest = (0..queued.len()).max_by_key(|position| queued[*position].reservation.bytes);
@@ -496,7 +499,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn busy_shards_propose_on_ticks_and_idle_shards_immediately() {
+    async fn busy_shards_propose_raft_entries_on_timer_ticks_and_idle_shards_immediately() {
         let ms = Duration::from_millis;
         let clock = ManualClock::new(1_000_003);
         let timer = BatchTimer::new(ms(5), &clock);

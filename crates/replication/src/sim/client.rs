@@ -1,4 +1,5 @@
-//! The history of simulated clients, and checks of their reads (I1 to I3, I5, I6).
+//! Records the writes of simulated clients and checks their reads against them (invariants I1 to
+//! I3, I5 and I6).
 //!
 //! A write is acknowledged or unknown, never "failed": an unacknowledged write is resent unchanged and may already be
 //! stored. A read must return everything that was acknowledged or returned to any client before it began, each sample once,
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use model::seam::{SeriesData, SeriesSource, ShardBatch};
 use model::{Failure, ShardId};
 
-use crate::node_test::{START_MS, build_test_write_batch, sample_value};
+use crate::node_test::{START_MS, build_test_write_batch, test_sample_value_for_series_and_step};
 
 /// Identifies a sample by its series number and time step.
 pub(crate) type SampleKey = (usize, i64);
@@ -19,7 +20,7 @@ pub(crate) type SampleKey = (usize, i64);
 /// values.
 pub(crate) type VisibleSamples = Vec<(SampleKey, u64)>;
 
-/// A batch that clients have sent and that is not acknowledged yet.
+/// A write batch that a simulated client has sent and that is not acknowledged yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) shard: ShardId,
@@ -35,8 +36,8 @@ impl Write {
     }
 }
 
-/// The time from which each sample must be visible. `None` means that it may be visible but need
-/// not be.
+/// For each written sample, the simulated time from which every read must return it. `None` means
+/// that a read may return it but need not.
 type VisibleSince = BTreeMap<SampleKey, Option<u64>>;
 
 /// The history of the writes and reads of all clients.
@@ -53,8 +54,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Registers a write of `width` series at the next time step of the simulated client `client`,
-    /// and returns the write's id.
+    /// Records that the simulated client `client` starts a write with one sample for each of
+    /// `width` series, at its next timestamp. Returns the write's id.
     pub(crate) fn record_write_start(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
         let step = self.next_steps.entry((shard, client)).or_default();
         let write =
@@ -106,7 +107,7 @@ impl History {
                 return Err(format!("I2 doubled: series {} step {}", key.0, key.1));
             }
             last = Some(*key);
-            if !visible_since.contains_key(key) || *bits != sample_value(key.0, key.1).to_bits() {
+            if !visible_since.contains_key(key) || *bits != test_sample_value_for_series_and_step(key.0, key.1).to_bits() {
                 return Err(format!("I3 phantom: series {} step {} bits {bits:x}", key.0, key.1));
             }
         }

@@ -14,7 +14,8 @@ pub(super) enum LostPart {
     OnePage,
     /// Flips a bit in every storage page.
     AllPages,
-    /// Flips bits in the shard state that is stored beside the pages, while the node is down.
+    /// Flips bits in the shard's stored state records (as opposed to its pages of samples), while
+    /// the node is down.
     ShardState,
 }
 
@@ -39,8 +40,8 @@ impl World {
         }
     }
 
-    /// Loses or corrupts `part` of one node's data. Fails unless all replicas are intact afterwards
-    /// and exactly one was rebuilt.
+    /// Deletes or corrupts the given `part` of one node's data. Fails unless all replicas are
+    /// intact afterwards and exactly one was rebuilt.
     pub(super) fn inject_data_loss_and_verify_repair(&mut self, part: LostPart) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
@@ -55,7 +56,8 @@ impl World {
             }
             LostPart::OnePage | LostPart::AllPages | LostPart::ShardState => {
                 self.nodes.iter().for_each(|node| node.jump_wall_clock(TWO_DAYS_MS));
-                // Write again, because shards only treat the day as complete after a later write.
+                // Write again after the clock jump, because a shard treats a past day as complete
+                // only once it applies a later write.
                 self.await_convergence_and_verify_samples()?;
                 self.wait_until("pages are stored", |world| world.nodes[VICTIM].has_pages())?;
                 self.wait_until("all replicas agree on the digest of the day", |world| {

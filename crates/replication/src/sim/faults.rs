@@ -48,7 +48,8 @@ pub(crate) enum FaultKind {
     GracefulStop,
     /// A shard's leader is requested to transfer its leadership.
     TransferLeadership,
-    /// The log is purged of entries that a member still needs, which forces a snapshot transfer.
+    /// A leader purges Raft log entries that a follower still needs, which forces a snapshot
+    /// transfer.
     PurgeLog,
     /// A shard replica is moved to another node.
     MoveReplica,
@@ -136,7 +137,7 @@ pub(crate) enum FaultAction {
 }
 
 /// Injects a fault of the given kind and counts it, unless it is not applicable right now.
-pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
+pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
     let node_count = world.nodes.len();
     let victim = rng.random_below(node_count as u64) as usize;
     let other = (victim + 1 + rng.random_below(node_count as u64 - 1) as usize) % node_count;
@@ -155,7 +156,8 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
             }
         }
         FaultKind::PowerCutVoter => {
-            // This fault is counted later, in `cut_power_of_voter`, once a vote arrives.
+            // This fault is added to the count of injected faults only later, in
+            // `cut_power_of_voter`, once a Raft vote has reached a candidate.
             world.net.capture_next_granted_raft_vote();
             if let Some(leader) = world.random_raft_leader_node() {
                 crash_node(world, leader, ShutdownKind::Kill, rng.random_between(100, 1000));
@@ -175,10 +177,10 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
                 FaultKind::DropOutbound => outbound.collect(),
                 _ => inbound.chain(outbound).collect(),
             };
-            partition_links(world, links, duration_ms);
+            cut_network_links_temporarily(world, links, duration_ms);
         }
         FaultKind::PartitionPair => {
-            partition_links(world, vec![(victim, other), (other, victim)], duration_ms)
+            cut_network_links_temporarily(world, vec![(victim, other), (other, victim)], duration_ms)
         }
         FaultKind::SlowNet => {
             let min_delay = rng.random_between(0, 100);
@@ -256,7 +258,7 @@ pub(crate) fn cut_power_of_voter(world: &mut World, (voter, candidate): (usize, 
     crash_node(world, voter, ShutdownKind::PowerCut, rng.random_between(50, 500));
     let others = (0..world.nodes.len()).filter(|node| *node != candidate);
     let links = others.flat_map(|node| [(node, candidate), (candidate, node)]).collect();
-    partition_links(world, links, rng.random_between(1000, 5000));
+    cut_network_links_temporarily(world, links, rng.random_between(1000, 5000));
     world.count_fault(FaultKind::PowerCutVoter);
 }
 
@@ -267,7 +269,7 @@ pub(crate) fn crash_node(world: &mut World, node: usize, shutdown: ShutdownKind,
     }
 }
 
-fn partition_links(world: &mut World, links: Vec<(usize, usize)>, duration_ms: u64) {
+fn cut_network_links_temporarily(world: &mut World, links: Vec<(usize, usize)>, duration_ms: u64) {
     for (from, to) in &links {
         world.net.set_link_partitioned(*from, *to, from != to);
     }

@@ -67,7 +67,7 @@ impl CounterHistory {
 }
 
 /// Increments the counter whenever this node holds the lease, until the node stops.
-pub(crate) async fn increment_while_holding_lease(
+pub(crate) async fn increment_counter_while_holding_lease(
     state: std::sync::Weak<CoordinatorInner>,
     acknowledged: AcknowledgedCounts,
 ) {
@@ -82,7 +82,7 @@ pub(crate) async fn increment_while_holding_lease(
 
         while lease_watch.borrow().as_ref() == Some(&lease) {
             let write = (COUNTER_KEY.to_vec(), Some(next.to_string().into_bytes()));
-            match coordinator.write_with_lease(&lease, vec![write]).await {
+            match coordinator.write_if_lease_is_held(&lease, vec![write]).await {
                 Ok(()) => {
                     acknowledged.lock().record_acknowledged_counter_value(next, lease.lease_handover_count());
                     next += 1;
@@ -94,7 +94,8 @@ pub(crate) async fn increment_while_holding_lease(
             tokio::time::sleep(INCREMENT_DELAYS[next as usize % INCREMENT_DELAYS.len()]).await;
         }
 
-        // Wait until this node's lease watch channel also reflects the loss of the lease.
+        // A rejected write can reveal the loss of the lease before `lease_watch` does, so wait
+        // until `lease_watch` shows it too.
         if lease_watch.wait_for(|current| current.as_ref() != Some(&lease)).await.is_err() {
             return;
         }

@@ -54,7 +54,8 @@ fn create_scratch_dir() -> tempfile::TempDir {
     dir.expect("the scratch directory can be created")
 }
 
-/// Runs one seed in this process, and writes its trace and outcome to `dir`.
+/// Runs the cluster simulation with `seed` in this process, and writes its trace and outcome to
+/// `dir`.
 fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
     entropy::seed_process_randomness(seed);
     let options = RunOptions::from_seed(seed);
@@ -90,7 +91,7 @@ fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
     std::fs::write(dir.join("outcome"), text).expect("an outcome file");
 }
 
-/// Runs one seed in a child process and reads its outcome.
+/// Runs the cluster simulation with `seed` in a child process and reads its outcome.
 fn simulate_seed_in_child_process(seed: u64, dir: &Path) -> RunOutcome {
     std::fs::create_dir_all(dir).expect("the directory of the run can be created");
     let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
@@ -133,8 +134,8 @@ fn read_env_number(name: &str) -> Option<u64> {
     read_env_var(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
 }
 
-/// Runs the seeds in parallel, one per core, and returns the outcomes by seed. The files of failed
-/// runs are kept.
+/// Runs one cluster simulation per seed, in parallel with one per core, and returns the outcomes by
+/// seed. The files of failed runs are kept.
 fn simulate_seeds_in_parallel(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
     let next = AtomicUsize::new(0);
     let outcomes = Mutex::new(BTreeMap::new());
@@ -149,7 +150,7 @@ fn simulate_seeds_in_parallel(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
                     let dir = scratch.path().join(seed.to_string());
                     let outcome = simulate_seed_in_child_process(seed, &dir);
                     if outcome.failure.is_some() {
-                        save_failed_run(&dir, seed);
+                        save_failed_simulation_files(&dir, seed);
                     }
                     std::fs::remove_dir_all(&dir).expect("the directory of the run can be removed");
                     outcomes.lock().insert(seed, outcome);
@@ -161,12 +162,12 @@ fn simulate_seeds_in_parallel(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
 }
 
 /// Returns the directory in which the trace of a failed run is kept.
-fn failed_run_dir(seed: u64) -> PathBuf {
+fn failed_simulation_trace_dir(seed: u64) -> PathBuf {
     std::env::temp_dir().join(format!("isobar-sim-{seed}"))
 }
 
-fn save_failed_run(dir: &Path, seed: u64) {
-    let destination = failed_run_dir(seed);
+fn save_failed_simulation_files(dir: &Path, seed: u64) {
+    let destination = failed_simulation_trace_dir(seed);
     std::fs::create_dir_all(&destination).expect("the directory for a failed run can be created");
     for name in ["trace", "outcome", "log"] {
         // Ignore copy errors, because a run has a log file only if logging is enabled.
@@ -179,7 +180,7 @@ fn diverged_replica_is_quarantined_and_rebuilt() {
     for victim_is_leader in [false, true] {
         let dir = create_scratch_dir();
         let result =
-            World::new(RunOptions::with_three_nodes(), dir.path()).diverge_one_replica(victim_is_leader);
+            World::new(RunOptions::with_three_nodes(), dir.path()).check_diverged_replica_is_rebuilt(victim_is_leader);
         assert_eq!(result, Ok(()), "the diverged replica is the leader: {victim_is_leader}");
     }
 }
@@ -189,7 +190,7 @@ fn stale_disk_is_detected_and_trusting_it_loses_acknowledged_writes() {
     let run = |trusts_disk| {
         let dir = create_scratch_dir();
         World::new(RunOptions::with_three_nodes(), dir.path())
-            .restore_stale_disk_while_witness_is_down(trusts_disk)
+            .check_restoring_stale_disk_loses_no_writes(trusts_disk)
     };
     assert_eq!(run(false), Ok(()));
     let lost = run(true).expect_err("trusting a stale disk loses acknowledged writes");
@@ -204,7 +205,7 @@ fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
                 for step in replica_moves::MoveStep::ALL {
                     let dir = create_scratch_dir();
                     let moved = World::new(RunOptions::with_joining_node(), dir.path())
-                        .crash_during_replica_move(step, victim);
+                        .test_power_cut_during_replica_move(step, victim);
                     assert_eq!(moved, Ok(()), "{victim:?} at {step:?}");
                 }
             });
@@ -217,7 +218,7 @@ fn replicas_of_a_dead_node_are_rebuilt_except_during_maintenance() {
     for in_maintenance in [false, true] {
         let dir = create_scratch_dir();
         assert_eq!(
-            World::new(RunOptions::with_joining_node(), dir.path()).lose_node_with_replica(in_maintenance),
+            World::new(RunOptions::with_joining_node(), dir.path()).test_replica_rebuild_after_node_loss(in_maintenance),
             Ok(()),
             "{in_maintenance}"
         );
@@ -285,7 +286,7 @@ fn simulated_clusters_keep_their_promises() {
     let repeats =
         [0, 1].map(|n| simulate_seed_in_child_process(first, &repeat_dir.path().join(n.to_string())));
     if repeats[0].trace_hash != repeats[1].trace_hash {
-        save_failed_run(&repeat_dir.path().join("0"), first);
+        save_failed_simulation_files(&repeat_dir.path().join("0"), first);
         panic!("two runs of seed {first} differ: {} and {}", repeats[0].trace_hash, repeats[1].trace_hash);
     }
 
@@ -319,7 +320,7 @@ fn simulated_clusters_keep_their_promises() {
             "seed {seed}: {}\n    {:?}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
             outcome.failure.as_deref().unwrap_or_default(),
             RunOptions::from_seed(**seed),
-            failed_run_dir(**seed).display()
+            failed_simulation_trace_dir(**seed).display()
         );
     }
     assert!(failed.is_empty(), "{} of {} runs failed", failed.len(), outcomes.len());

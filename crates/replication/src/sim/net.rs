@@ -34,10 +34,11 @@ const PARTITION_TIMEOUT_MS: u64 = 1000;
 /// How long a machine may be unresponsive before the pings of `rpc` fail and its connections break,
 /// in milliseconds.
 const PING_TIMEOUT_MS: u64 = 5000;
-/// The connection type (lane) number of connections that are opened for a single request.
+/// The number that identifies single-request connections among the types of simulated connections
+/// (control, data and request).
 const ONE_SHOT_LANE: u8 = 3;
 
-fn connection_type_number(lane: Lane) -> u8 {
+fn peer_connection_type_to_u8(lane: Lane) -> u8 {
     match lane {
         Lane::Control => 0,
         Lane::Data => 1,
@@ -631,7 +632,7 @@ impl PeerCalls for SimPeerClient {
             match self
                 .send_rpc_to_simulated_host(
                     to,
-                    connection_type_number(lane),
+                    peer_connection_type_to_u8(lane),
                     SimRequest::Raft { group, message },
                     timeout,
                 )
@@ -654,7 +655,7 @@ impl PeerCalls for SimPeerClient {
             let to = self.host_index_for_node(node)?;
             let request = SimRequest::Write { shard, batch, timeout };
             match self
-                .send_rpc_to_simulated_host(to, connection_type_number(Lane::Request), request, timeout)
+                .send_rpc_to_simulated_host(to, peer_connection_type_to_u8(Lane::Request), request, timeout)
                 .await?
             {
                 Reply::Write(response) => Ok(response),
@@ -673,7 +674,7 @@ impl PeerCalls for SimPeerClient {
             let to = self.host_index_for_node(node)?;
             let request = SimRequest::ReadIndex(shards.to_vec());
             match self
-                .send_rpc_to_simulated_host(to, connection_type_number(Lane::Control), request, timeout)
+                .send_rpc_to_simulated_host(to, peer_connection_type_to_u8(Lane::Control), request, timeout)
                 .await?
             {
                 Reply::Indexes(indexes) => Ok(indexes),
@@ -693,7 +694,7 @@ impl PeerCalls for SimPeerClient {
             match self
                 .send_rpc_to_simulated_host(
                     to,
-                    connection_type_number(Lane::Request),
+                    peer_connection_type_to_u8(Lane::Request),
                     SimRequest::Fragment(fragment),
                     timeout,
                 )
@@ -716,7 +717,7 @@ impl PeerCalls for SimPeerClient {
             match self
                 .send_rpc_to_simulated_host(
                     to,
-                    connection_type_number(Lane::Control),
+                    peer_connection_type_to_u8(Lane::Control),
                     SimRequest::Meta(body),
                     timeout,
                 )
@@ -754,7 +755,7 @@ impl PeerCalls for SimPeerClient {
             let reply = self
                 .send_rpc_to_simulated_host(
                     to,
-                    connection_type_number(Lane::Request),
+                    peer_connection_type_to_u8(Lane::Request),
                     SimRequest::Snapshot(body),
                     timeout,
                 )

@@ -112,8 +112,8 @@ pub(crate) struct SimNode {
     kv: Arc<MemoryKv>,
     pub(crate) clock: Arc<SimClock>,
     pub(crate) clock_drift: ClockDrift,
-    /// The remainder, in hundredths of a millisecond, that has not been added to the monotonic
-    /// clock yet.
+    /// The fraction of a millisecond, in hundredths, that simulated clock drift has left over and
+    /// that is not yet added to the monotonic clock.
     monotonic_remainder: u64,
     /// The minimum and maximum duration of a WAL sync, in milliseconds.
     pub(crate) sync_latency_ms: (u64, u64),
@@ -126,11 +126,11 @@ pub(crate) struct SimNode {
     pub(crate) start_count: u64,
     /// How often earlier incarnations of the node detected a stale disk.
     past_stale_disk_detections: u64,
-    /// The shared history of the counter values that lease holders have acknowledged. `None` if the
-    /// run does not test leases.
+    /// For the lease test, in which each lease holder increments a replicated counter: the values
+    /// acknowledged so far, shared by all nodes. `None` if the simulation does not test leases.
     pub(crate) acknowledged_counts: Option<AcknowledgedCounts>,
-    /// Whether the node skips the check for a stale disk. This is a deliberate bug that runs must
-    /// detect.
+    /// Whether the node skips the check that its disk is not an outdated copy. This is a deliberate
+    /// bug that the simulation must detect.
     pub(crate) trusts_disk: bool,
     port: u16,
     rng: Rng,
@@ -183,7 +183,7 @@ impl SimNode {
         parts.membership.skips_stale_check.store(self.trusts_disk, Ordering::Relaxed);
         membership::start_membership_task(&parts.membership);
         if let Some(counts) = &self.acknowledged_counts {
-            runtime.spawn(lease::increment_while_holding_lease(
+            runtime.spawn(lease::increment_counter_while_holding_lease(
                 Arc::downgrade(&parts.coordinator),
                 Arc::clone(counts),
             ));
@@ -217,7 +217,7 @@ impl SimNode {
         let files = Arc::new(self.wal_files.clone());
         let log = Wal::open_with_manual_flush(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
         let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
-        let store = Store::with_kv(kv, store_config, &mut registry)?;
+        let store = Store::open_on_key_value_backend(kv, store_config, &mut registry)?;
 
         let stored_identity = data_dir.identity();
         let cluster_id = match stored_identity.membership {
@@ -317,7 +317,7 @@ impl SimNode {
     }
 
     /// Sets whether the node behaves like the previous Isobar version, from its next start on.
-    pub(crate) fn set_previous_version(&mut self, is_previous: bool) {
+    pub(crate) fn set_emulates_previous_release(&mut self, is_previous: bool) {
         self.config.is_previous_version = is_previous;
     }
 
@@ -503,7 +503,7 @@ impl SimNode {
             if self.rng.percent_chance(10) {
                 let parts = Arc::clone(parts);
                 runtime
-                    .spawn(async move { crate::maintenance::run_retention_and_eviction(&parts.local).await });
+                    .spawn(async move { crate::maintenance::run_retention_and_series_eviction(&parts.local).await });
             }
         }
 
@@ -521,7 +521,7 @@ impl SimNode {
 
 /// Returns the configuration of the simulated node `index`, in a cluster that is bootstrapped by
 /// the first `bootstrap_expect` nodes.
-pub(crate) fn node_config(
+pub(crate) fn build_simulated_node_config(
     dir: &Path,
     index: usize,
     bootstrap_expect: usize,

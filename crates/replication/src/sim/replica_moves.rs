@@ -19,7 +19,7 @@ pub(super) enum MoveStep {
     NewReplicaPromoted,
     /// The old replica is no longer a member of the Raft group.
     OldReplicaLeft,
-    /// The old replica is removed from the meta state.
+    /// The replica that was moved away is removed from the cluster metadata.
     OldReplicaUnregistered,
     /// The data of the old replica is deleted.
     OldDataDeleted,
@@ -86,7 +86,7 @@ impl World {
 
     /// Whether the move of the replica `old` from the node `from` to the node `to` has reached
     /// `step`.
-    fn has_move_reached_step(&self, step: MoveStep, old: ReplicaId, from: usize, to: NodeId) -> bool {
+    fn has_replica_move_reached_step(&self, step: MoveStep, old: ReplicaId, from: usize, to: NodeId) -> bool {
         let Some(new) = self.replica_on_node(to) else { return false };
         let is_unregistered =
             self.cluster_state_of_each_node().iter().any(|cluster| cluster.is_replica_removed(old));
@@ -111,7 +111,7 @@ impl World {
 
     /// Moves the leading replica to the fourth node, and cuts the power of `victim` once the move
     /// has reached `step`. Fails unless the move completes and every sample is stored exactly once.
-    pub(super) fn crash_during_replica_move(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
+    pub(super) fn test_power_cut_during_replica_move(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.await_convergence_and_verify_samples()?;
@@ -139,7 +139,7 @@ impl World {
             assert!(moved.is_ok(), "a move starts without faults: {moved:?}");
         });
         self.wait_until("the move reaches the chosen step", |world| {
-            world.has_move_reached_step(step, old, from, target)
+            world.has_replica_move_reached_step(step, old, from, target)
         })?;
 
         let leads_meta = |node: &SimNode| {
@@ -163,7 +163,7 @@ impl World {
         }
 
         self.wait_until("the move completes", |world| {
-            world.has_move_reached_step(MoveStep::OldDataDeleted, old, from, target)
+            world.has_replica_move_reached_step(MoveStep::OldDataDeleted, old, from, target)
         })?;
         self.await_convergence_and_verify_samples()?;
         let replica_count =
@@ -173,7 +173,7 @@ impl World {
 
     /// Cuts the power of a node that has a replica, and checks that the fourth node takes over the
     /// replica. With `in_maintenance`, checks instead that no replica moves.
-    pub(super) fn lose_node_with_replica(&mut self, in_maintenance: bool) -> Result<(), String> {
+    pub(super) fn test_replica_rebuild_after_node_loss(&mut self, in_maintenance: bool) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.await_convergence_and_verify_samples()?;
@@ -213,7 +213,8 @@ impl World {
             world.shard_leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
         })?;
 
-        // The returning node has lost its replica, and may be assigned a new one.
+        // Restart the node that lost power. Its replica was rebuilt elsewhere, so it may be
+        // assigned a new one.
         self.start_node(2)?;
         self.await_convergence_and_verify_samples()
     }

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 use crate::node::moves;
-use crate::shard::leader::fence_all_shards;
+use crate::shard::leader::fence_former_scrapers_on_all_shards;
 
 impl World {
     /// Whether any shard's log has an entry in a format that the previous version does not support.
-    fn has_new_format_entries(&self) -> bool {
+    fn has_log_entries_unreadable_by_previous_release(&self) -> bool {
         let parts = self.nodes.iter().filter_map(SimNode::running_node_components);
         let mut groups = parts.flat_map(|parts| {
             let log = Arc::clone(&parts.context.log);
@@ -28,14 +28,15 @@ impl World {
         })
     }
 
-    /// Makes a node commit a fence and request a replica move to a node that already has a replica.
-    /// Returns the response to the move.
+    /// Makes a node fence all shards (so that they reject a target's former scrapers), and then
+    /// request a replica move to a node that already has a replica. Returns the response to the
+    /// move.
     fn fence_shards_and_request_replica_move(&mut self) -> Result<String, String> {
         let parts = self.nodes[0].running_node_components().cloned().ok_or("the node has stopped")?;
         let response: Arc<Mutex<Option<String>>> = Arc::default();
         let response_slot = Arc::clone(&response);
         self.nodes[0].spawn_on_runtime(async move {
-            let fenced = fence_all_shards(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
+            let fenced = fence_former_scrapers_on_all_shards(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
             assert!(fenced.is_ok(), "fencing succeeds without faults: {fenced:?}");
             let moved = moves::move_replica(&parts.local, model::ShardId(1), "n0", "n1").await;
             *response_slot.lock() = Some(
@@ -52,7 +53,7 @@ impl World {
     /// unless all nodes serve throughout.
     pub(super) fn run_rolling_upgrade(&mut self) -> Result<(), String> {
         for node_index in [1, 2] {
-            self.nodes[node_index].set_previous_version(true);
+            self.nodes[node_index].set_emulates_previous_release(true);
         }
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
@@ -60,13 +61,13 @@ impl World {
         let net = self.net.clone();
         for node_index in [1, 2] {
             let response = self.fence_shards_and_request_replica_move()?;
-            if !response.contains("once all nodes run this version") || self.has_new_format_entries() {
+            if !response.contains("once all nodes run this version") || self.has_log_entries_unreadable_by_previous_release() {
                 return Err(format!("a new feature was used before all members support it: {response}"));
             }
 
             self.simulate_with_client_traffic(2000)?;
             self.nodes[node_index].kill_or_cut_power(&net, ShutdownKind::Kill);
-            self.nodes[node_index].set_previous_version(false);
+            self.nodes[node_index].set_emulates_previous_release(false);
             self.start_node(node_index)?;
             self.await_convergence_and_verify_samples()?;
         }
@@ -79,7 +80,7 @@ impl World {
             clusters.into_iter().all(|cluster| cluster.supports_replica_moves())
         })?;
         let response = self.fence_shards_and_request_replica_move()?;
-        if !response.contains("has a replica") || !self.has_new_format_entries() {
+        if !response.contains("has a replica") || !self.has_log_entries_unreadable_by_previous_release() {
             return Err(format!(
                 "the new features are not used although all members support them: {response}"
             ));

@@ -18,11 +18,11 @@ use storage::log::SeededBug;
 
 use super::client::{History, VisibleSamples, read_all_samples};
 use super::entropy::Rng;
-use super::faults::{self, FaultAction, FaultKind, ScheduledAction, inject_fault};
+use super::faults::{self, FaultAction, FaultKind, ScheduledAction, inject_simulated_fault};
 use super::invariants::InvariantChecker;
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
-use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, node_config};
+use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, build_simulated_node_config};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
@@ -212,7 +212,7 @@ impl World {
 
         let node = |index: usize| {
             let mut config =
-                node_config(&dir.join(format!("n{index}")), index, options.bootstrap_expect, options.shards);
+                build_simulated_node_config(&dir.join(format!("n{index}")), index, options.bootstrap_expect, options.shards);
             seed_bug(&mut config);
             if options.has_zones {
                 config.zone = format!("zone-{}", index % 3);
@@ -395,7 +395,7 @@ impl World {
             let line = format!("{} fault {}", self.now, kind.name());
             super::log::log_sim_event(&line);
             self.net.append_to_event_trace(&line);
-            inject_fault(self, kind, &mut rng);
+            inject_simulated_fault(self, kind, &mut rng);
         }
         Ok(())
     }

@@ -39,9 +39,10 @@ const IGNORES_WINDOW: u8 = 64;
 /// flag needs a new encoding version.
 const DELTA: u8 = 128;
 
-/// The flag that marks a batch in which a relay combined the series of several HA replicas. It is
-/// set in addition to bit 0 in the flags byte of each run of series that have an HA replica. Older
-/// nodes only compare that byte with 0.
+/// The flag that marks a write batch in which a relay (an intermediate remote write sender)
+/// combined the series of several HA replicas. It is set in addition to bit 0 in the flags byte of
+/// each run of series that have an HA replica. Nodes of older versions ignore it, because they only
+/// compare that byte with 0.
 const RELAYED: u8 = 2;
 
 /// Returns the number that represents the write origin `origin` on the wire. It is sent separately
@@ -63,7 +64,7 @@ pub(crate) fn decode_write_origin(number: u32) -> WriteOrigin {
 }
 
 /// Encodes a write batch for sending to a peer. The batch's origin is not included.
-pub fn encode(batch: &ShardBatch) -> Vec<u8> {
+pub fn encode_shard_batch(batch: &ShardBatch) -> Vec<u8> {
     let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
     out.write_byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
@@ -180,9 +181,10 @@ fn encode_float_samples(out: &mut WireEncoder, batch: &ShardBatch) {
     }
 }
 
-/// Decodes a write batch from the output of [`encode`]. The result is consistent: every series has
-/// an entry in `ends`, the ends cover all samples, and exemplars refer to existing series.
-pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
+/// Decodes a write batch from the output of [`encode_shard_batch`]. The result is consistent: every
+/// series has an end offset in `ends`, these offsets cover all samples, and exemplars refer to
+/// existing series.
+pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let has_replicas = bytes.first() == Some(&VERSION_WITH_REPLICAS);
     let mut bytes = WireDecoder(bytes);
     bytes.expect_version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
@@ -209,8 +211,8 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
         batch.token = Some(FencingToken { bucket, epoch: bytes.read_varint()?, due: bytes.read_zigzag()? });
     }
 
-    decode_series(&mut bytes, &mut batch)?;
-    let (floats, histograms) = decode_series_end_offsets(&mut bytes, &mut batch)?;
+    decode_batch_series(&mut bytes, &mut batch)?;
+    let (floats, histograms) = decode_sample_end_offsets_per_series(&mut bytes, &mut batch)?;
     if flags & UNTRACKED != 0 {
         batch.untracked = bytes.read_slice(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
     }
@@ -292,7 +294,7 @@ fn decode_ha_replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Re
     Ok(())
 }
 
-fn decode_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+fn decode_batch_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
     let count = bytes.read_count(2)?;
     batch.series.reserve_exact(count);
     let mut previous_ref = 0;
@@ -310,7 +312,7 @@ fn decode_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<
 
 /// Decodes `batch.ends`, the offsets at which each series' samples end. Returns the total numbers
 /// of floats and histograms.
-fn decode_series_end_offsets(
+fn decode_sample_end_offsets_per_series(
     bytes: &mut WireDecoder<'_>,
     batch: &mut ShardBatch,
 ) -> Result<(usize, usize), Malformed> {

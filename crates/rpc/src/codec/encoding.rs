@@ -20,7 +20,7 @@ impl WireEncoder {
 
     #[inline]
     pub(crate) fn write_varint(&mut self, number: u64) {
-        varint::push(&mut self.0, number);
+        varint::push_varint(&mut self.0, number);
     }
 
     #[inline]
@@ -72,7 +72,7 @@ impl<'a> WireDecoder<'a> {
 
     #[inline]
     pub(crate) fn read_varint(&mut self) -> Result<u64> {
-        let (number, len) = varint::read(self.0).map_err(|error| {
+        let (number, len) = varint::read_varint(self.0).map_err(|error| {
             Malformed(match error {
                 VarintError::Truncated => "a number is truncated",
                 VarintError::Overflow => "a number has more than 64 bits",
@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn primitives_round_trip(a: u64, b: i64, c: u64, before: u64, text in ".{0,20}", r in prop::collection::vec(any::<u64>(), 0..20)) {
+        fn wire_encoding_of_numbers_strings_and_series_refs_round_trips(a: u64, b: i64, c: u64, before: u64, text in ".{0,20}", r in prop::collection::vec(any::<u64>(), 0..20)) {
             let mut out = WireEncoder::default();
             out.write_varint(a);
             out.write_zigzag(b);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn overlong_and_truncated_values_are_rejected() {
+    fn wire_decoder_rejects_overlong_and_truncated_values() {
         assert!(WireDecoder(&[0xff; 11]).read_varint().is_err());
         assert!(WireDecoder(&[0xff, 0xff]).read_varint().is_err());
         assert!(WireDecoder(&[5, 1, 2]).read_count(1).is_err(), "fewer than five bytes remain");

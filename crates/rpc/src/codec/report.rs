@@ -22,8 +22,8 @@ const REPORT_WITH_TOTALS: u8 = 5;
 /// The wire tag of [`ShardWriteError::NotCovered`] (an HA standby's sample is ahead of the active
 /// replica). It is only sent in response to a batch from an HA pair, which older nodes do not send.
 const NOT_COVERED: u8 = 6;
-/// The tag of a write report that describes an exceeded limit. It is only sent in a cluster with
-/// data format 3.
+/// The wire tag of a write report that describes an exceeded limit. It is only sent in a cluster
+/// that uses version 3 of the data format.
 const REPORT_WITH_LIMIT: u8 = 7;
 
 const REASONS: [RejectReason; 12] = [
@@ -45,7 +45,7 @@ const REASONS: [RejectReason; 12] = [
 pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 
 /// Encodes the response to a batch write.
-pub fn encode(response: &WriteResponse) -> Vec<u8> {
+pub fn encode_shard_write_response(response: &WriteResponse) -> Vec<u8> {
     let mut out = WireEncoder(vec![VERSION]);
     match response {
         Ok(report @ ShardReport { exceeded_limit: Some(text), .. }) => {
@@ -75,14 +75,14 @@ pub fn encode(response: &WriteResponse) -> Vec<u8> {
         }
         Err(ShardWriteError::Failed(failure)) => {
             out.write_byte(FAILED);
-            out.write_bytes(&status::encode(failure));
+            out.write_bytes(&status::encode_rpc_failure(failure));
         }
     }
     out.0
 }
 
-/// Decodes the response to a batch write from the output of [`encode`].
-pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
+/// Decodes the response to a batch write from the output of [`encode_shard_write_response`].
+pub fn decode_shard_write_response(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     let mut bytes = WireDecoder(bytes);
     bytes.expect_version(VERSION)?;
 
@@ -104,7 +104,7 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
         UNKNOWN_REFS => Err(ShardWriteError::UnknownRefs),
         NOT_COVERED => Err(ShardWriteError::NotCovered),
         WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.read_varint()?) }),
-        FAILED => Err(ShardWriteError::Failed(status::decode(bytes.read_bytes()?)?)),
+        FAILED => Err(ShardWriteError::Failed(status::decode_rpc_failure(bytes.read_bytes()?)?)),
         _ => return Err(Malformed("unknown response to a batch")),
     };
 

@@ -21,8 +21,9 @@ const MAX_RECORD_SAMPLES: usize = 8192;
 /// The maximum number of histograms in one encoded series record.
 const MAX_RECORD_HISTOGRAMS: usize = 256;
 
-/// Appends one record of `data` to `out`, starting at sample `from`. Returns the first sample of
-/// the next record, or `None` at the end of the series.
+/// Encodes samples of the series `data`, starting at index `from`, as one size-limited record and
+/// appends it to `out`. Returns the index at which the next record starts, or `None` at the end of
+/// the series.
 pub fn encode_series_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
     let mut to = data.timestamps.len().min(from + MAX_RECORD_SAMPLES);
     let first = data.histograms.partition_point(|(index, _)| (*index as usize) < from);

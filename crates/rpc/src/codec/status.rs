@@ -1,4 +1,4 @@
-//! Converts failures to and from messages, bytes and gRPC statuses.
+//! Converts [`Failure`] errors to and from protobuf messages, bytes and gRPC statuses.
 //!
 //! The gRPC code is only for observers of the wire. Isobar's own code is authoritative and travels in the status details.
 
@@ -42,12 +42,12 @@ pub(crate) fn failure_from_proto(failure: wire::Failure) -> Failure {
 }
 
 /// Encodes `failure` as protobuf bytes.
-pub fn encode(failure: &Failure) -> Vec<u8> {
+pub fn encode_rpc_failure(failure: &Failure) -> Vec<u8> {
     failure_to_proto(failure).encode_to_vec()
 }
 
-/// Decodes a failure from the output of [`encode`].
-pub fn decode(bytes: &[u8]) -> Result<Failure, Malformed> {
+/// Decodes a failure from the output of [`encode_rpc_failure`].
+pub fn decode_rpc_failure(bytes: &[u8]) -> Result<Failure, Malformed> {
     wire::Failure::decode(bytes).map(failure_from_proto).map_err(|_| Malformed("not a failure"))
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn to_grpc_status(failure: &Failure) -> Status {
         let cut = truncated.message.floor_char_boundary(4096);
         truncated.message.truncate(cut);
     }
-    Status::with_details(code, truncated.message.clone(), encode(&truncated).into())
+    Status::with_details(code, truncated.message.clone(), encode_rpc_failure(&truncated).into())
 }
 
 /// Returns the failure that a peer's service sent in `status`, or `None` if the status came from
@@ -82,7 +82,7 @@ pub(crate) fn from_grpc_status(status: &Status) -> Option<Failure> {
     if status.details().is_empty() {
         return None;
     }
-    decode(status.details()).ok()
+    decode_rpc_failure(status.details()).ok()
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
                 retry_after: Some(Duration::from_secs(2)),
                 http_status: None,
             };
-            assert_eq!(decode(&encode(&failure)), Ok(failure.clone()));
+            assert_eq!(decode_rpc_failure(&encode_rpc_failure(&failure)), Ok(failure.clone()));
             assert_eq!(from_grpc_status(&to_grpc_status(&failure)), Some(failure));
         }
 

@@ -76,8 +76,8 @@ impl PeerService for EchoService {
         })
     }
 
-    /// Accepts writes to shard 1, and responds that node 77 is the leader for shard 2. Writes to
-    /// other shards fail with `UnknownRefs`.
+    /// The mock accepts writes to shard 1, and responds that node 77 is the leader for shard 2.
+    /// Writes to other shards fail with `UnknownRefs`.
     fn write_batch(
         &self,
         _from: NodeId,
@@ -150,8 +150,8 @@ impl PeerService for EchoService {
         Box::pin(async move { Ok(response.into_bytes()) })
     }
 
-    /// Produces a snapshot of numbered parts. With the descriptor `damaged`, it fails after three
-    /// parts.
+    /// The mock produces a Raft snapshot of numbered parts. If `descriptor` is the text `damaged`,
+    /// it fails after three parts.
     fn open_snapshot(
         &self,
         _from: NodeId,
@@ -183,15 +183,15 @@ pub(crate) struct Node {
     pub(crate) security: Security,
 }
 
-pub(crate) fn plaintext_security() -> Security {
+pub(crate) fn peer_security_without_tls() -> Security {
     Security { secret: Secret::new(b"a secret of 16+ bytes").unwrap(), tls: None }
 }
 
-pub(crate) fn test_identity(node: u64) -> LocalIdentity {
+pub(crate) fn build_test_node_identity(node: u64) -> LocalIdentity {
     Arc::new(ArcSwap::from_pointee(Identity { cluster_name: "eu".into(), cluster_id: 9, node: NodeId(node) }))
 }
 
-pub(crate) fn current_runtimes() -> Runtimes {
+pub(crate) fn current_tokio_runtime_handles() -> Runtimes {
     Runtimes { raft: Handle::current(), data: Handle::current() }
 }
 
@@ -199,13 +199,13 @@ impl Node {
     pub(crate) async fn start(node: u64, security: Security, service: EchoService) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let identity = test_identity(node);
+        let identity = build_test_node_identity(node);
         let service = Arc::new(service);
         let peers = Peers::new(
             Arc::clone(&identity),
             security.clone(),
             PeersConfig::default(),
-            current_runtimes(),
+            current_tokio_runtime_handles(),
             Metrics::default(),
         );
 
@@ -217,13 +217,13 @@ impl Node {
     pub(crate) fn start_server(&mut self, listener: TcpListener) {
         let config = ServeConfig { handshake_timeout: Duration::from_secs(2), ..ServeConfig::default() };
         self.address = listener.local_addr().unwrap().to_string();
-        self.server = Some(rpc::serve_peers(
+        self.server = Some(rpc::start_peer_rpc_server(
             listener,
             Arc::clone(&self.service) as _,
             Arc::clone(&self.identity),
             self.security.clone(),
             config,
-            current_runtimes(),
+            current_tokio_runtime_handles(),
             Metrics::default(),
         ));
     }

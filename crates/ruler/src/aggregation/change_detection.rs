@@ -8,7 +8,7 @@ use model::seam::SeriesData;
 use model::{Failure, TimeRange};
 
 use super::checkpoint::{Checkpoint, RangeDigests, SampleDigest, TimeBucket};
-use super::fold::{Inputs, intersect_ranges};
+use super::fold::{Inputs, intersect_time_ranges};
 use super::store::{AggregationStore, ReadLength};
 
 /// The fixed cost of one read, in samples, that is charged against the budget for rereading the
@@ -31,7 +31,7 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    pub(super) fn is_between_passes(&self) -> bool {
+    pub(super) fn has_no_reread_in_progress(&self) -> bool {
         self.cursor.is_none()
     }
 
@@ -42,7 +42,7 @@ impl Sweep {
 
     /// Restarts the pass over the input samples from the beginning, with no limit on the samples
     /// read.
-    pub(super) fn restart_reread_without_sample_limit(&mut self) {
+    pub(super) fn restart_rereading_inputs_without_sample_limit(&mut self) {
         (self.cursor, self.partial, self.sample_budget) = (None, None, i64::MAX);
     }
 
@@ -81,10 +81,10 @@ impl Sweep {
 
             let read_range = TimeRange { after, until };
             let add = move |tallies: &mut RangeDigests, series: &SeriesData, period| {
-                tallies.add_series(series, intersect_ranges(read_range, period))
+                tallies.add_series(series, intersect_time_ranges(read_range, period))
             };
             let tallies = inputs
-                .fold_input_series(store, read_range, tallies, add)
+                .fold_aggregation_input_series(store, read_range, tallies, add)
                 .await
                 .inspect_err(|_| self.stride.shrink_read_length_after_failure(until - after))?;
             let samples = tallies.total_samples() - so_far.samples;
@@ -94,7 +94,7 @@ impl Sweep {
             if until < first.range.until {
                 self.partial = Some((first.clone(), until, tallies.0[0].1));
             } else {
-                checkpoint.update_time_bucket_checksums(&tallies.0);
+                checkpoint.update_input_sample_checksums(&tallies.0);
                 self.cursor = Some(until);
             }
         }

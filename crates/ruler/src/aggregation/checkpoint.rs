@@ -14,8 +14,9 @@ use super::{Aggregation, DAY};
 /// An aggregation checkpoint summarises its inputs in time buckets. A bucket must be at least this
 /// many times as old as it is long.
 const AGE_PER_LENGTH: i64 = 4;
-/// The age up to which a checkpoint's time buckets do not cross day boundaries, because retention
-/// deletes whole days. Older buckets do not cross multiples of this period.
+/// The age up to which the time buckets that summarise an aggregation's input samples do not cross
+/// day boundaries, because retention deletes whole days. Older buckets do not cross multiples of
+/// this period.
 const LONG_PERIOD: i64 = 32 * DAY;
 
 /// The count and checksum of a set of samples, used to detect changes.
@@ -92,8 +93,8 @@ impl TimeBucket {
         Self { range, digest, unreported: 0, is_dirty: false, is_incomplete: false }
     }
 
-    /// Returns whether some inputs are not reflected in stored outputs, and therefore must not
-    /// expire.
+    /// Returns whether some input samples of this time bucket are not reflected in the
+    /// aggregation's stored output series, and therefore must not expire.
     pub(super) fn has_unaggregated_inputs(&self) -> bool {
         self.is_dirty || self.is_incomplete
     }
@@ -119,22 +120,22 @@ pub(super) struct Checkpoint {
     /// The time up to which the output series written by earlier configurations of this aggregation
     /// omit some input samples.
     pub(super) inherited_gap_until: i64,
-    /// The time at which regular aggregation starts. The inputs before it are the history, which is
-    /// backfilled.
+    /// The time from which the stream aggregation processes input samples as they arrive. Earlier
+    /// input samples are aggregated by a backfill.
     pub(super) start: i64,
-    /// The time up to which the pre-existing inputs have been backfilled, or `None` once the
-    /// backfill is complete.
+    /// The time up to which the input samples from before the aggregation's start have been
+    /// aggregated, or `None` once that backfill is complete.
     pub(super) history_until: Option<i64>,
     /// The end of the last interval that has outputs.
     pub(super) aggregated_until: i64,
     /// The time up to which the aggregation's outputs are final: newly arriving samples up to this
     /// time are not aggregated, unless its `settle` setting has been raised.
     pub(super) settled_until: i64,
-    /// The outputs up to this time cannot be recomputed, because some of their inputs are deleted
-    /// or belonged to another aggregation.
+    /// The aggregation's output samples up to this time cannot be recomputed, because some of their
+    /// input samples are deleted or belonged to another aggregation.
     pub(super) frozen_until: i64,
-    /// The time up to which the checkpoint's time buckets are empty placeholders, because their
-    /// input samples have not been read yet.
+    /// The time up to which the time buckets that summarise the aggregation's input samples are
+    /// empty placeholders, because those samples have not been read yet.
     pub(super) unread_until: i64,
     /// The aggregation's staleness interval: how far back the counter increases in a time bucket
     /// can depend on earlier samples.
@@ -215,15 +216,17 @@ impl Checkpoint {
         &mut self.buckets[first..]
     }
 
-    /// Updates the time buckets with freshly read sample counts and checksums. Marks changed
-    /// buckets for recomputation, and freezes the outputs of those that lost samples.
-    pub(super) fn update_time_bucket_checksums(&mut self, digests: &[(TimeRange, SampleDigest)]) {
+    /// Updates the time buckets with freshly read counts and checksums of the aggregation's input
+    /// samples. Marks changed buckets for recomputation, except those that lost samples, whose
+    /// output samples are never recomputed again.
+    pub(super) fn update_input_sample_checksums(&mut self, digests: &[(TimeRange, SampleDigest)]) {
         for (range, digest) in digests {
             let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
                 continue;
             };
             if digest.samples < bucket.digest.samples {
-                // Deleting inputs must not remove their contribution from the outputs.
+                // Input samples were deleted. Never recompute the aggregates that depend on them,
+                // which would remove their contribution.
                 let dependent = (range.until + self.staleness_interval).min(self.settled_until);
                 self.frozen_until = self.frozen_until.max(range.until).max(dependent);
                 if digest.samples == 0 {
@@ -239,19 +242,20 @@ impl Checkpoint {
 
     /// Returns whether the aggregation's outputs in a time bucket are still recomputed when its
     /// inputs change. `settle_bound` is the current time minus the `settle` setting.
-    pub(super) fn can_recompute_outputs(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
+    pub(super) fn can_recompute_aggregates_in_time_bucket(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
         let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
         has_base
             && bucket.range.after >= self.frozen_until
             && bucket.range.until > self.settled_until.min(settle_bound)
     }
 
-    /// Returns the time from which the outputs must be recomputed, if any.
-    pub(super) fn recomputation_start_time(&self, settle_bound: i64) -> Option<i64> {
+    /// Returns the time from which the aggregation's output samples must be recomputed because its
+    /// input samples changed, if any.
+    pub(super) fn start_of_oldest_outdated_aggregates(&self, settle_bound: i64) -> Option<i64> {
         let first = self
             .buckets
             .iter()
-            .find(|bucket| bucket.is_dirty && self.can_recompute_outputs(bucket, settle_bound));
+            .find(|bucket| bucket.is_dirty && self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound));
         first.map(|bucket| bucket.range.after)
     }
 
@@ -259,7 +263,7 @@ impl Checkpoint {
     /// last call.
     pub(super) fn take_late_sample_count(&mut self, settle_bound: i64) -> u64 {
         let is_final: Vec<bool> =
-            self.buckets.iter().map(|bucket| !self.can_recompute_outputs(bucket, settle_bound)).collect();
+            self.buckets.iter().map(|bucket| !self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound)).collect();
         let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
         buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
     }
@@ -302,8 +306,8 @@ impl Aggregation {
         let mut ranges = Vec::new();
         let mut until = range.until;
         while until > range.after {
-            let by_age = self.align_to_interval(until - (now - until) / AGE_PER_LENGTH);
-            let midnight = self.align_to_interval((until - 1).div_euclid(DAY) * DAY);
+            let by_age = self.round_down_to_interval_boundary(until - (now - until) / AGE_PER_LENGTH);
+            let midnight = self.round_down_to_interval_boundary((until - 1).div_euclid(DAY) * DAY);
             let after = by_age.max(midnight).min(until - self.interval).max(range.after);
             ranges.push(TimeRange { after, until });
             until = after;

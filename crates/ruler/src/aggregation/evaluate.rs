@@ -1,6 +1,6 @@
 //! One evaluation of a stream aggregation: writes the outputs of new intervals, detects changed
-//! input samples, recomputes their outputs, and continues the backfill. The checkpoint is stored so
-//! that another node can continue after a crash at any point.
+//! input samples, recomputes their outputs, and continues the backfill. Progress is stored in a
+//! checkpoint, so that another node can continue after a crash at any point.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,17 +17,18 @@ use super::outputs::{ForeignSpans, OutputWriter, WriteOutcome, WritePurpose};
 use super::store::{AggregationStore, ReadLength};
 use super::{Aggregation, HOUR};
 
-/// How long a new aggregation backfills from pre-existing inputs before it writes current
-/// intervals. Also the minimum time budget of an evaluation.
+/// How long a new stream aggregation may spend aggregating already stored samples before it writes
+/// the current intervals. Also the minimum time budget of one evaluation.
 const TIME_SLICE: Duration = Duration::from_secs(10);
-/// The base number of older input samples that one evaluation rereads to detect changes, per ms of
-/// the aggregation interval. A share of the number of recent samples is added to it.
+/// How many older input samples each evaluation of a stream aggregation rereads to detect changes,
+/// per ms of the aggregation's interval. The budget also grows with the number of recent input
+/// samples.
 const SWEPT_PER_MS: i64 = 10;
-/// The number of aggregation intervals between two passes that reread the input samples older than
-/// `settle`, the time allowed for late samples.
+/// The delay, in aggregation intervals, between two passes that reread old input samples to detect
+/// changes. Samples are old once `settle`, the time allowed for late samples, has passed.
 const AUDIT_DELAY_INTERVALS: i64 = 5;
-/// Determines the backoff after storage rejects recomputed outputs: the length of the recomputed
-/// range is divided by this number.
+/// When storage rejects the recomputed outputs of an aggregation, the retry delay is the length of
+/// the recomputed time range divided by this number.
 const RANGE_PER_BACKOFF: i64 = 20;
 
 /// In-memory state that a node keeps between the evaluations of an aggregation. Losing it costs
@@ -40,8 +41,9 @@ pub(crate) struct AggregationCache {
     pub(super) history_stride: ReadLength,
     pub(super) foreign_spans: ForeignSpans,
     unsettled_sweep: Sweep,
-    /// The late-sample cutoff (evaluation time minus `settle`) at the start of the current pass of
-    /// `unsettled_sweep` over the input samples, and the number of evaluations since.
+    /// Describes the current pass of rereading the input samples that may still change
+    /// (`unsettled_sweep`): the cutoff time for late samples when the pass began, and how many
+    /// evaluations it has lasted.
     cycle: (i64, i64),
     settled_sweep: Sweep,
     next_audit_at: i64,
@@ -49,8 +51,8 @@ pub(crate) struct AggregationCache {
     /// rejection.
     rejected_revision: Option<(i64, String)>,
     was_catching_up: bool,
-    /// The aggregation's input series as read for the latest new intervals, and (next field) as
-    /// last read before input series were deleted.
+    /// The aggregation's input series as of the latest evaluated interval. `series_before_deletion`
+    /// holds them as they were before some were deleted.
     last_series: Option<KnownSeries>,
     series_before_deletion: Option<KnownSeries>,
 }
@@ -91,7 +93,8 @@ impl Report {
 pub(super) struct EvaluationTarget<'a> {
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) tenant: &'a TenantId,
-    /// The key under which earlier Isobar versions stored the checkpoint.
+    /// The coordination store key under which earlier Isobar versions stored the aggregation's
+    /// progress checkpoint.
     pub(super) legacy_key: &'a str,
 }
 
@@ -105,13 +108,13 @@ pub(super) struct Evaluation<'a> {
     /// The end of the newest aggregation interval to evaluate, in ms.
     pub(super) time: i64,
     key: String,
-    /// The encoded checkpoint as it is in the coordination store.
+    /// The aggregation's encoded progress checkpoint, as it is in the coordination store.
     stored_checkpoint: Option<Vec<u8>>,
     pub(super) checkpoint: Checkpoint,
 }
 
-/// Evaluates a stream aggregation for its intervals up to `time`, and returns the stored
-/// checkpoint.
+/// Evaluates a stream aggregation for its intervals up to `time`, and returns the checkpoint that
+/// records its progress.
 pub(super) async fn evaluate_stream_aggregation(
     store: &dyn AggregationStore,
     target: EvaluationTarget<'_>,
@@ -124,8 +127,9 @@ pub(super) async fn evaluate_stream_aggregation(
     let stored = store.get(&key)?;
     let mut own_checkpoint = stored.as_deref().map(Checkpoint::decode).transpose()?;
 
-    // Another aggregation may have written the same output series since this one last ran, for
-    // example if its configuration was edited and then reverted.
+    // If this aggregation is new or has not run recently, look for the checkpoints of others that
+    // may have written the same output series meanwhile, for example because its configuration was
+    // edited and then reverted.
     let mut predecessors = Vec::new();
     if own_checkpoint
         .as_ref()
@@ -167,16 +171,16 @@ pub(super) async fn evaluate_stream_aggregation(
         stored_checkpoint: stored,
         checkpoint,
     };
-    evaluation.append_revise_and_backfill_outputs(is_new).await?;
+    evaluation.write_new_changed_and_backfilled_aggregates(is_new).await?;
     Ok(evaluation.checkpoint)
 }
 
 impl Evaluation<'_> {
-    async fn append_revise_and_backfill_outputs(&mut self, is_new: bool) -> Result<(), Failure> {
+    async fn write_new_changed_and_backfilled_aggregates(&mut self, is_new: bool) -> Result<(), Failure> {
         let time_budget = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
         if is_new {
-            self.protect_preexisting_output_samples().await?;
-            self.save_checkpoint().await?;
+            self.prevent_overwriting_preexisting_aggregation_output().await?;
+            self.save_aggregation_checkpoint().await?;
             self.continue_aggregation_backfill(TIME_SLICE).await?;
         }
 
@@ -197,7 +201,7 @@ impl Evaluation<'_> {
             self.continue_aggregation_backfill(time_budget).await,
         ];
         self.checkpoint.merge_old_time_buckets();
-        self.save_checkpoint().await?;
+        self.save_aggregation_checkpoint().await?;
         outcomes.into_iter().collect()
     }
 
@@ -205,7 +209,7 @@ impl Evaluation<'_> {
         self.time - self.spec.settle
     }
 
-    pub(super) async fn save_checkpoint(&mut self) -> Result<(), Failure> {
+    pub(super) async fn save_aggregation_checkpoint(&mut self) -> Result<(), Failure> {
         let late = self.checkpoint.take_late_sample_count(self.late_sample_cutoff());
         let bytes = self.checkpoint.encode();
         if self.stored_checkpoint.as_ref() != Some(&bytes) {
@@ -258,9 +262,9 @@ impl Evaluation<'_> {
         Ok(written)
     }
 
-    /// Aggregates the input samples at the start of `range`, over the length of time that `stride`
-    /// determines. The result has sample digests for the time buckets `existing_buckets`, followed
-    /// by those for the new time buckets.
+    /// Aggregates the input samples in the first part of `range`, whose length `stride` determines.
+    /// The result includes checksums of the input samples for detecting later changes: first one
+    /// per time range in `existing_buckets`, then those of the newly read time ranges.
     pub(super) async fn aggregate_next_time_subrange(
         &self,
         range: TimeRange,
@@ -289,14 +293,15 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Writes the outputs of the intervals since the checkpoint, and uses the same read to check
-    /// the recent time buckets for changed inputs. Returns the size of the last read in samples.
+    /// Writes the aggregation's outputs for the intervals that are not aggregated yet. The same
+    /// read detects changes in the input samples of recent intervals. Returns the number of samples
+    /// in the last read.
     async fn write_new_aggregation_intervals(&mut self, time_budget: Duration) -> Result<i64, Failure> {
         let mut samples = 0;
         while self.checkpoint.aggregated_until < self.time {
             let range = TimeRange { after: self.checkpoint.aggregated_until, until: self.time };
             if samples > 0 && self.store.time_since_evaluation_start() > time_budget {
-                self.save_checkpoint().await?;
+                self.save_aggregation_checkpoint().await?;
                 let until = format_rfc3339(range.after);
                 return Err(Failure::internal(format!(
                     "catching up after an outage; the inputs are aggregated until {until}"
@@ -318,8 +323,9 @@ impl Evaluation<'_> {
             let new = old.split_off(existing_buckets.len());
             self.report.record_input_stats(&fold);
 
-            // Nodes reload their configuration one after the other, so an aggregation's version
-            // from before an edit can still run on another node for a while.
+            // Shortly after an aggregation was edited, stored outputs may be replaced: nodes reload
+            // their configuration one after the other, so another node may have written them with
+            // the old definition.
             let is_after_edit =
                 self.checkpoint.predecessor_selectors.iter().any(|(_, until)| self.time < until + HOUR);
             let was_interrupted = self.cache.appended_until.take() != Some(range.after);
@@ -331,7 +337,7 @@ impl Evaluation<'_> {
                 .await?;
 
             let frozen = self.checkpoint.frozen_until;
-            self.checkpoint.update_time_bucket_checksums(&old);
+            self.checkpoint.update_input_sample_checksums(&old);
             let previous = self.cache.last_series.replace((until, series));
             if self.checkpoint.frozen_until > frozen {
                 self.cache.series_before_deletion = previous;
@@ -346,7 +352,7 @@ impl Evaluation<'_> {
             self.checkpoint.aggregated_until = until;
             self.cache.appended_until = Some(until);
             if until < self.time {
-                self.save_checkpoint().await?;
+                self.save_aggregation_checkpoint().await?;
             }
         }
         Ok(samples)
@@ -365,14 +371,15 @@ impl Evaluation<'_> {
         let border = checkpoint.settled_until.min(bound);
 
         cache.unsettled_sweep.refill_sample_reread_budget(recent_samples / 2 + SWEPT_PER_MS * interval);
-        // If late samples from a sender's backlog have changed the oldest recent time bucket of the
-        // aggregation's inputs, they have changed older buckets too.
+        // If the oldest of the recently aggregated time ranges has received late samples, a sender
+        // is delivering a backlog. That probably reaches further back, so reread the older input
+        // samples without a limit.
         let is_catching_up = oldest_recent.is_some_and(|bucket| bucket.is_dirty);
         if is_catching_up && !cache.was_catching_up {
-            cache.unsettled_sweep.restart_reread_without_sample_limit();
+            cache.unsettled_sweep.restart_rereading_inputs_without_sample_limit();
         }
         cache.was_catching_up = is_catching_up;
-        cache.cycle = if cache.unsettled_sweep.is_between_passes() {
+        cache.cycle = if cache.unsettled_sweep.has_no_reread_in_progress() {
             (bound, 1)
         } else {
             (cache.cycle.0, cache.cycle.1 + 1)
@@ -389,7 +396,7 @@ impl Evaluation<'_> {
             let by_running_time = checkpoint.settled_until + 2 * interval * cache.cycle.1;
             let limit = match checkpoint.history_until {
                 Some(_) => checkpoint.settled_until,
-                None => checkpoint.recomputation_start_time(bound).unwrap_or(checkpoint.aggregated_until),
+                None => checkpoint.start_of_oldest_outdated_aggregates(bound).unwrap_or(checkpoint.aggregated_until),
             };
             checkpoint.settled_until =
                 checkpoint.settled_until.max(by_running_time.min(cache.cycle.0).min(limit));
@@ -399,9 +406,9 @@ impl Evaluation<'_> {
             return Ok(());
         }
 
-        if cache.settled_sweep.is_between_passes() {
-            // Samples can appear before the oldest time bucket of the checkpoint, for example after
-            // an import.
+        if cache.settled_sweep.has_no_reread_in_progress() {
+            // Look for input samples older than any that this aggregation has processed. They can
+            // appear after an import, for example.
             let oldest =
                 checkpoint.buckets.first().map_or(checkpoint.aggregated_until, |bucket| bucket.range.after);
             if let Some(day) = self
@@ -413,7 +420,7 @@ impl Evaluation<'_> {
                 .await?
             {
                 let ranges = self.spec.split_into_time_bucket_ranges(
-                    TimeRange { after: self.spec.align_to_interval(day - 1), until: oldest },
+                    TimeRange { after: self.spec.round_down_to_interval_boundary(day - 1), until: oldest },
                     self.time,
                 );
                 checkpoint.insert_time_buckets(
@@ -436,11 +443,12 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Recomputes the aggregation's outputs, starting at the first time bucket whose input samples
-    /// have changed. A cumulative (`total`) output changes up to the present and is replaced as a
-    /// whole, so a range that is too large is split by output group, not by time.
+    /// Recomputes the aggregation's outputs from the earliest time at which input samples have
+    /// changed. A cumulative (`total`) output changes from then up to the present and must be
+    /// replaced as a whole, so work that is too large for one read is split by output series, not
+    /// by time.
     async fn recompute_outdated_aggregates(&mut self) -> Result<(), Failure> {
-        let Some(after) = self.checkpoint.recomputation_start_time(self.late_sample_cutoff()) else {
+        let Some(after) = self.checkpoint.start_of_oldest_outdated_aggregates(self.late_sample_cutoff()) else {
             return Ok(());
         };
         if let Some((_, reason)) =
@@ -463,12 +471,12 @@ impl Evaluation<'_> {
                 partitions.extend(partition.split_partition_in_two());
                 continue;
             };
-            self.checkpoint.update_time_bucket_checksums(&fold.digests.0);
+            self.checkpoint.update_input_sample_checksums(&fold.digests.0);
             first_tallies.get_or_insert_with(|| fold.digests.0.clone());
-            // The checkpoint is saved before the outputs are replaced: if the replacement is
-            // interrupted after deleting them, the next evaluation must see the updated time
-            // buckets.
-            self.save_checkpoint().await?;
+            // Save the aggregation's checkpoint before replacing its outputs. If the replacement is
+            // interrupted after deleting the old outputs, the next evaluation must find in the
+            // checkpoint which time ranges have changed.
+            self.save_aggregation_checkpoint().await?;
             if self.checkpoint.frozen_until > after {
                 return Ok(());
             }

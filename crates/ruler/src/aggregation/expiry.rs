@@ -1,5 +1,5 @@
-//! Decides which inputs `keep_input_for` may delete: only those whose outputs are stored, and never
-//! scrape reports or rule outputs.
+//! Decides which input samples of a stream aggregation may be deleted after `keep_input_for`: only
+//! those whose outputs are stored, and never scrape report series (such as `up`) or rule outputs.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use promql::{Expr, ExprKind};
 
 use super::checkpoint::Checkpoint;
 use super::store::AggregationStore;
-use super::{Aggregation, DAY, exact_metric_name, hex_hash, output_name_pattern, selectors_may_overlap};
+use super::{Aggregation, DAY, exact_metric_name, hex_hash, aggregation_output_name_regex, selectors_may_overlap};
 use crate::Group;
 
 impl Aggregation {
@@ -22,7 +22,7 @@ impl Aggregation {
             // By convention, only recording rules, in Isobar or in a sender, write metric names
             // with a colon.
             let recorded = if exact_metric_name(matchers).is_some() {
-                output_name_pattern()
+                aggregation_output_name_regex()
             } else {
                 ".*:.*".to_owned()
             };
@@ -75,8 +75,8 @@ impl Aggregation {
             watermark.protected_names.extend(recorded.iter().filter(may_expire).cloned());
         }
 
-        // The increase of a counter sample depends on the previous sample, which must therefore be
-        // kept.
+        // Keep a margin of older input samples, because computing a counter's increase needs the
+        // sample before the first unaggregated one.
         let until =
             checkpoint.earliest_time_with_missing_output().unwrap_or(i64::MAX).min(checkpoint.settled_until)
                 - self.lookback_ms().max(self.staleness_interval);

@@ -11,20 +11,21 @@ use model::{Failure, Labels, TimeRange};
 
 use super::renamed::{RenamedSeries, metric_and_target_labels};
 use super::store::{AggregationStore, run_blocking, selectors_for_series};
-use super::sum::{Point, finite_samples};
+use super::sum::{Point, samples_without_nan_or_infinity};
 use super::{Aggregation, MINUTE};
 use crate::sample::SampleValue;
 
 /// The maximum time between a counter's first sample and another sample or start timestamp that is
 /// used to decide whether the counter is new, in ms.
 pub(super) const MAX_EVIDENCE_DISTANCE: i64 = 5 * MINUTE;
-/// A counter is new if its rate explains its first value within this time, or within
-/// `NEW_COUNTER_SCRAPES` scrape intervals.
+/// A counter counts as newly started if, at its current rate, it would have reached its first value
+/// from zero within this time, or within `NEW_COUNTER_SCRAPES` scrape intervals.
 const NEW_COUNTER_AGE: i64 = 2 * MINUTE;
 const NEW_COUNTER_SCRAPES: i64 = 4;
 
-/// A time, and the label hashes of the series that were stored then. If such a series has its first
-/// sample after that time, its earlier samples were deleted.
+/// A timestamp, and the label hashes of the series that existed at that time. If the oldest stored
+/// sample of such a series is newer than the timestamp, the series is not new: its earlier samples
+/// were deleted.
 pub(super) type KnownSeries = (i64, Arc<HashSet<u64>>);
 
 /// The increase that the first sample of a counter series contributes, and the time at which it
@@ -68,13 +69,14 @@ impl FirstSample {
             group: group.clone(),
             sample: sample.clone(),
             start_time,
-            next: finite_samples(series, row + 1..series.timestamps.len()).next(),
+            next: samples_without_nan_or_infinity(series, row + 1..series.timestamps.len()).next(),
             previous: None,
         }
     }
 
-    /// Returns the output group and the increase of each first counter sample. `read_range` is the
-    /// range in which the samples were found.
+    /// For the first sample of each counter, returns the labels of the aggregation group that it
+    /// belongs to and the increase that it contributes. `read_range` is the time range in which the
+    /// samples were found.
     pub(super) async fn compute_initial_counter_increases(
         store: &dyn AggregationStore,
         spec: &Aggregation,
@@ -133,9 +135,9 @@ impl FirstSample {
             return InitialIncrease::Zero(time, value);
         }
 
-        // A counter's large first value counts as an increase at the time of its next sample, which
-        // proves that the counter is new. This way no aggregation interval depends on later
-        // samples.
+        // A large first value counts as an increase from zero only if the next sample shows a rate
+        // high enough for a newly started counter to have reached it. The increase is dated at that
+        // next sample, so that no aggregation interval depends on later samples.
         let proof = self.next.filter(|(next_time, next)| {
             let elapsed = next_time - time;
             let rate = (next.value_or_count() - value.value_or_count()) / elapsed as f64;
@@ -145,12 +147,13 @@ impl FirstSample {
         proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| InitialIncrease::Zero(next_time, value))
     }
 
-    /// Returns the last earlier sample of the series `other`, if that series was scraped regularly
-    /// and this sample arrived in place of its next one, as after a label change.
+    /// Returns the last earlier sample of the series `other`, if this counter appears to continue
+    /// that series under new labels: `other` was scraped regularly, and this sample arrived when
+    /// its next one was due.
     pub(super) fn find_preceding_sample_in_series(&self, other: &SeriesData) -> Option<Point> {
         let (time, value) = &self.sample;
         let row = other.timestamps.partition_point(|at| at < time);
-        let mut before = finite_samples(other, 0..row).rev();
+        let mut before = samples_without_nan_or_infinity(other, 0..row).rev();
         let last = before.next()?;
         let second = before.next()?.0;
         let third = before.next()?.0;
@@ -159,7 +162,7 @@ impl FirstSample {
 
         let is_regular = interval <= MAX_EVIDENCE_DISTANCE.min(3 * earlier_interval)
             && earlier_interval <= MAX_EVIDENCE_DISTANCE.min(3 * interval);
-        let next = finite_samples(other, row..other.timestamps.len()).next();
+        let next = samples_without_nan_or_infinity(other, row..other.timestamps.len()).next();
         let has_ended = (interval / 2..=MAX_EVIDENCE_DISTANCE).contains(&(time - last.0))
             && next.is_none_or(|(at, _)| at - time > interval / 2);
         let can_follow = last.1.has_same_type(value) && last.1.value_or_count() <= value.value_or_count();

@@ -9,7 +9,7 @@ use model::{Failure, Labels, Matcher, TimeRange};
 use super::checkpoint::{Checkpoint, RangeDigests};
 use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
 use super::store::{AggregationStore, run_blocking};
-use super::sum::{Point, ValueSum, finite_samples, sample_indexes_in_time_range, sample_value_at};
+use super::sum::{Point, ValueSum, samples_without_nan_or_infinity, sample_indexes_in_time_range, sample_value_at};
 use super::{
     Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, labels_match_all_matchers,
 };
@@ -28,11 +28,11 @@ pub(super) struct Inputs {
     /// The selectors of the aggregation's earlier versions, each with the time up to which its
     /// series count as inputs.
     predecessor_selectors: Vec<(Vec<Matcher>, i64)>,
-    /// A copy of the aggregation for each of its earlier relabelings, with the time up to which
-    /// that relabeling applied, newest first.
+    /// For each earlier relabeling configuration of the aggregation rule, a copy of the rule with
+    /// that relabeling and the time up to which it applied, newest first.
     predecessor_relabeling: Vec<(Arc<Aggregation>, i64)>,
-    /// The time at which backfill ends and regular aggregation starts. Before it, only the
-    /// aggregation's current selectors and relabeling apply.
+    /// The time at which the backfill of past samples ends and regular aggregation starts. Before
+    /// it, only the aggregation rule's current selectors and relabeling apply.
     start: i64,
 }
 
@@ -41,7 +41,7 @@ impl Inputs {
         let predecessor_selectors = checkpoint
             .predecessor_selectors
             .iter()
-            .map(|(text, until)| Ok((initial_checkpoint::parse_checkpoint_selector(text)?, *until)));
+            .map(|(text, until)| Ok((initial_checkpoint::parse_selector_from_aggregation_checkpoint(text)?, *until)));
         let predecessor_selectors = predecessor_selectors.collect::<Result<_, Failure>>()?;
         let mut predecessor_relabeling = Vec::new();
         for (encoded, until) in &checkpoint.predecessor_relabeling {
@@ -74,9 +74,9 @@ impl Inputs {
         &self.current_selectors
     }
 
-    /// Visits each input series in `range` once, together with the period in which it counts as an
-    /// input.
-    pub(super) async fn fold_input_series<T: Send + 'static>(
+    /// Visits each input series of the aggregation in `range` once, together with the period during
+    /// which the rule's current or earlier selectors match it.
+    pub(super) async fn fold_aggregation_input_series<T: Send + 'static>(
         self: &Arc<Self>,
         store: &dyn AggregationStore,
         range: TimeRange,
@@ -109,8 +109,8 @@ impl Inputs {
         store.fold_series(all_matchers, range, accumulator, visit_once).await
     }
 
-    /// Returns whether the series was not an input of the aggregation's earlier versions after
-    /// `time`.
+    /// Returns whether the series with `labels` is new to the aggregation rule: no earlier version
+    /// of the rule (before an edit) aggregated it after `time`.
     fn is_new_aggregation_input(&self, labels: &Labels, time: i64) -> bool {
         !self
             .predecessor_selectors
@@ -123,11 +123,11 @@ impl Inputs {
     }
 }
 
-pub(super) fn intersect_ranges(a: TimeRange, b: TimeRange) -> TimeRange {
+pub(super) fn intersect_time_ranges(a: TimeRange, b: TimeRange) -> TimeRange {
     TimeRange { after: a.after.max(b.after), until: a.until.min(b.until) }
 }
 
-/// One of `count` hash partitions of the output groups.
+/// One of `count` partitions into which an aggregation's groups of series are divided by hash.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Partition {
     pub(super) number: u128,
@@ -145,8 +145,9 @@ impl Partition {
         if self.count == 1 {
             return true;
         }
-        // Aggregation groups that write the same output series under different relabelings must
-        // share a hash partition, so the output labels provide the low bits of the hash.
+        // Groups of input series that write the same output series under different relabelings must
+        // fall into the same hash partition, so the low bits of the hash come from the output
+        // labels.
         let output = spec.outputs.first().and_then(|output| spec.output_labels(group, *output));
         let hash =
             group.hash128() << u16::BITS | u128::from(output.as_ref().unwrap_or(group).hash128() as u16);
@@ -154,7 +155,8 @@ impl Partition {
     }
 }
 
-/// The contribution of a group's inputs to one output in one interval.
+/// The value that one group of input series accumulates for one aggregation output (such as
+/// `total`) in one interval.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cell {
     pub(super) sum: ValueSum,
@@ -169,14 +171,14 @@ struct SeriesInterval {
     extremes: Option<(f64, f64)>,
     last: Option<Point>,
     increase: ValueSum,
-    /// The part of the counter's increase that the rate outputs use, and the time that it spans in
-    /// ms.
+    /// The part of the counter's increase that the `rate_sum` and `rate_avg` outputs use. `elapsed`
+    /// is the time that it spans in ms.
     recent_increase: ValueSum,
     elapsed: i64,
 }
 
 impl Cell {
-    fn add_series(&mut self, output: Output, series: &SeriesInterval) {
+    fn add_series_to_aggregate(&mut self, output: Output, series: &SeriesInterval) {
         let Some((time, last)) = &series.last else { return };
         let extreme = |pick: fn(f64, f64) -> f64, value: f64| {
             let value = self.sum.value.as_ref().map_or(value, |current| pick(current.float_or_zero(), value));
@@ -222,20 +224,22 @@ impl Cell {
     }
 }
 
-/// The aggregated values of the inputs that share their output labels.
+/// The aggregated values of a group of input series that have the same labels after aggregation.
 #[derive(Debug, Default)]
 pub(super) struct OutputGroup {
     /// A zero value of the same type (float or histogram) as the group's first sample. Samples of
     /// another type are ignored.
     pub(super) zero: Option<SampleValue>,
-    /// The accumulators, indexed by output and then by interval.
+    /// The accumulated values, indexed by aggregation output (such as `total`) and then by time
+    /// interval.
     pub(super) cells: Vec<Vec<Cell>>,
     /// The float samples of each interval, collected only for quantiles.
     pub(super) floats: Vec<Vec<f64>>,
-    /// The time of the group's newest sample before the range.
+    /// The time of the newest input sample of the aggregation group before the time range being
+    /// aggregated.
     pub(super) newest_before: Option<i64>,
-    /// Whether the aggregation's current selectors match one of the group's series. If not, the
-    /// group may belong to another aggregation now.
+    /// Whether the aggregation rule's current selectors match one of this group's input series. If
+    /// not, another aggregation rule may have taken over the group.
     pub(super) is_own: bool,
     /// Whether the group has a series that was not an input of the aggregation's earlier versions.
     pub(super) has_added_series: bool,
@@ -258,14 +262,15 @@ pub(super) struct AggregatedRange {
     /// aggregation applies; see [`Inputs::ranges_with_earlier_relabeling`].
     pub(super) relabeled_parts: Vec<AggregatedRange>,
     pub(super) digests: RangeDigests,
-    /// The label hashes of the series that were read.
+    /// The label hashes of the input series that the aggregation has read.
     pub(super) series: HashSet<u64>,
     known_series: Vec<KnownSeries>,
     first_samples: Vec<FirstSample>,
     cell_count: usize,
     /// The number of samples that are not finite or have the wrong type for some output.
     pub(super) ignored_samples: u64,
-    /// Whether some sample had the wrong type for all outputs.
+    /// Whether some input sample had a type (float or histogram) that none of the aggregation's
+    /// outputs can use.
     pub(super) has_unusable_samples: bool,
     /// The number of counters whose first sample was not counted as an increase, because their
     /// previous value is unknown.
@@ -273,8 +278,9 @@ pub(super) struct AggregatedRange {
 }
 
 impl AggregatedRange {
-    /// Reads and aggregates the inputs of `range`. Also fills `digests`, whose ranges may begin up
-    /// to the lookback earlier. Returns `None` if the result would take too much memory.
+    /// Reads and aggregates the input series in `range`. Also adds their samples to `digests`
+    /// (sample counts and checksums per time range), whose ranges may begin up to the lookback
+    /// earlier. Returns `None` if the result would take too much memory.
     pub(super) async fn read_and_aggregate_inputs(
         store: &dyn AggregationStore,
         (spec, inputs): (&Arc<Aggregation>, &Arc<Inputs>),
@@ -308,10 +314,10 @@ impl AggregatedRange {
             let read_range = TimeRange { after: after - spec.lookback_ms(), ..part };
             let tallied = if after == range.after { read_range } else { part };
             let add = move |fold: &mut Self, series: &SeriesData, period: TimeRange| {
-                fold.digests.add_series(series, intersect_ranges(tallied, period));
+                fold.digests.add_series(series, intersect_time_ranges(tallied, period));
                 fold.add_series(series, part, period);
             };
-            fold = inputs.fold_input_series(store, read_range, fold, add).await?;
+            fold = inputs.fold_aggregation_input_series(store, read_range, fold, add).await?;
 
             if fold.exceeds_memory_limit() {
                 return Ok(None);
@@ -324,7 +330,7 @@ impl AggregatedRange {
                     read_range,
                 )
                 .await?;
-                fold = run_blocking(move || fold.add_increases_of_first_samples(origins, part)).await?;
+                fold = run_blocking(move || fold.add_counter_increases_of_first_samples(origins, part)).await?;
             }
         }
         Ok(Some(fold))
@@ -362,9 +368,9 @@ impl AggregatedRange {
         group.is_own |= period == TimeRange::ALL;
         group.has_added_series |= self.inputs.is_new_aggregation_input(&series.labels, part.after);
 
-        let counted = intersect_ranges(part, period);
+        let counted = intersect_time_ranges(part, period);
         let rows = sample_indexes_in_time_range(series, counted);
-        let mut before = finite_samples(series, 0..rows.start).rev();
+        let mut before = samples_without_nan_or_infinity(series, 0..rows.start).rev();
         let mut previous = before.next();
         if part.after == self.range.after && period.until > part.after {
             group.newest_before = group.newest_before.max(previous.as_ref().map(|(time, _)| *time));
@@ -377,8 +383,9 @@ impl AggregatedRange {
         let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
         self.series.extend(counts_increases.then(|| series.labels.hash128() as u64));
         if counts_increases && !rows.is_empty() {
-            // A counter's first sample may lie just before the sub-range being read, and still
-            // count at the time of its next sample.
+            // A counter's first sample may lie just before the sub-range being read. Collect it
+            // anyway, because its value may count as an increase at the time of the counter's next
+            // sample.
             let first = previous.as_ref().filter(|(time, _)| is_new(before.next().as_ref(), *time));
             self.first_samples.extend(first.map(first_sample));
         }
@@ -388,7 +395,7 @@ impl AggregatedRange {
         let flush = |group: &mut OutputGroup, current: SeriesInterval| {
             let Some((time, _)) = current.last else { return };
             for (output, cells) in spec.outputs.iter().zip(&mut group.cells) {
-                cells[position_of(time)].add_series(*output, &current);
+                cells[position_of(time)].add_series_to_aggregate(*output, &current);
             }
         };
         for row in rows {
@@ -410,8 +417,9 @@ impl AggregatedRange {
                 Some((at, before)) => {
                     let increase = value.increase_since(before);
                     current.increase.add_value_to_sum(&increase);
-                    // Rates skip gaps longer than the idle timeout, because whether such an old
-                    // previous sample is read depends on the range being computed.
+                    // The rate outputs ignore the increase across a gap longer than the idle
+                    // timeout. The sample before such a gap is not always read, so the rate would
+                    // otherwise depend on the range being computed.
                     if time - at <= spec.total_idle_timeout_ms() {
                         current.recent_increase.add_value_to_sum(&increase);
                         current.elapsed += time - at;
@@ -441,7 +449,7 @@ impl AggregatedRange {
         flush(group, current);
 
         if let Some(output) = spec.outputs.iter().position(|output| *output == Output::SumLast) {
-            for (end, value) in values_at_interval_ends(series, counted, spec.interval) {
+            for (end, value) in series_values_at_interval_ends(series, counted, spec.interval) {
                 if group.accepts_sample_type(&value) {
                     group.cells[output][position_of(end)].sum.add_value_to_sum(&value);
                 }
@@ -449,7 +457,7 @@ impl AggregatedRange {
         }
     }
 
-    fn add_increases_of_first_samples(
+    fn add_counter_increases_of_first_samples(
         mut self,
         increases: Vec<(Labels, InitialIncrease)>,
         part: TimeRange,
@@ -482,7 +490,7 @@ impl AggregatedRange {
 
 /// Returns the value that an instant query would return for a series at each interval end in
 /// `range`.
-fn values_at_interval_ends(
+fn series_values_at_interval_ends(
     series: &SeriesData,
     range: TimeRange,
     interval: i64,

@@ -8,12 +8,13 @@ use model::{Failure, TimeRange};
 use super::checkpoint::{SampleDigest, TimeBucket};
 use super::evaluate::Evaluation;
 use super::fold::{AggregatedRange, Partition};
-use super::outputs::{ForeignSpans, WritePurpose, has_stored_output_samples};
+use super::outputs::{ForeignSpans, WritePurpose, has_stored_aggregation_output_samples};
 
 impl Evaluation<'_> {
-    /// Protects outputs that an unknown writer stored before this aggregation existed: if there are
-    /// any, the whole past is treated as backfill, which keeps stored values.
-    pub(super) async fn protect_preexisting_output_samples(&mut self) -> Result<(), Failure> {
+    /// Checks whether the aggregation's output series already have samples from before the
+    /// aggregation existed. If so, all past intervals are aggregated as a backfill, which does not
+    /// overwrite stored samples.
+    pub(super) async fn prevent_overwriting_preexisting_aggregation_output(&mut self) -> Result<(), Failure> {
         let start = self.checkpoint.start;
         let aggregated_until = self.checkpoint.aggregated_until;
         if !self.checkpoint.predecessor_selectors.is_empty() || start == aggregated_until {
@@ -24,7 +25,7 @@ impl Evaluation<'_> {
         let Some(fold) = self.aggregate_input_series(last, Partition::ALL, Vec::new()).await? else {
             return Ok(());
         };
-        if has_stored_output_samples(
+        if has_stored_aggregation_output_samples(
             self.store,
             self.spec,
             fold,
@@ -63,7 +64,7 @@ impl Evaluation<'_> {
                         TimeRange { after, until: start },
                     )
                     .await?;
-                after = day.map_or(start, |day| self.spec.align_to_interval(day - 1).max(backfilled_until));
+                after = day.map_or(start, |day| self.spec.round_down_to_interval_boundary(day - 1).max(backfilled_until));
                 let skipped = TimeRange {
                     after: if backfilled_until == 0 { after } else { backfilled_until },
                     until: after,
@@ -82,11 +83,11 @@ impl Evaluation<'_> {
                     .await;
                 self.cache.history_stride = stride;
                 let fold = fold?;
-                // The backfill skips days without samples only after a time subrange without any
-                // aggregation group, because a `total` output series may still continue into the
-                // next subrange.
+                // The backfill may skip days without input samples only after a time subrange that
+                // produced no output series. Otherwise a running `total` output may still need
+                // samples in the next subrange.
                 was_empty = fold.groups.is_empty();
-                if !self.write_backfill_outputs(fold).await? {
+                if !self.write_backfilled_aggregation_samples(fold).await? {
                     return Ok(());
                 }
             }
@@ -104,7 +105,7 @@ impl Evaluation<'_> {
             }
 
             self.checkpoint.merge_old_time_buckets();
-            self.save_checkpoint().await?;
+            self.save_aggregation_checkpoint().await?;
             if self.store.time_since_evaluation_start() > time_budget {
                 break;
             }
@@ -114,7 +115,7 @@ impl Evaluation<'_> {
 
     /// Writes the aggregated samples of one time subrange of the backfill. Returns whether storage
     /// accepted all of them.
-    async fn write_backfill_outputs(&mut self, fold: AggregatedRange) -> Result<bool, Failure> {
+    async fn write_backfilled_aggregation_samples(&mut self, fold: AggregatedRange) -> Result<bool, Failure> {
         let range = fold.range;
         let tallies = fold.digests.0.clone();
         let is_unusable = fold.has_unusable_samples;

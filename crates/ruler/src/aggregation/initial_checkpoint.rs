@@ -8,14 +8,15 @@ use super::checkpoint::{Checkpoint, SampleDigest, TimeBucket};
 use super::store::AggregationStore;
 use super::{Aggregation, DAY, exclude_aggregation_outputs, hex_hash, selectors_may_overlap};
 
-/// Parses a selector that is stored in a checkpoint.
-pub(super) fn parse_checkpoint_selector(selector: &str) -> Result<Vec<Matcher>, Failure> {
+/// Parses a series selector that is stored in an aggregation rule's checkpoint (its persisted
+/// progress).
+pub(super) fn parse_selector_from_aggregation_checkpoint(selector: &str) -> Result<Vec<Matcher>, Failure> {
     let matchers = promql::parse_selector(selector, &ParseOptions::default());
     let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
     Ok(exclude_aggregation_outputs(&matchers.map_err(invalid)?))
 }
 
-fn checkpoint_key_prefix(tenant: &TenantId, suffix: &str) -> String {
+fn aggregation_checkpoint_key_prefix(tenant: &TenantId, suffix: &str) -> String {
     format!("aggregations/{}/", hex_hash(&format!("{tenant} {suffix}")))
 }
 
@@ -27,7 +28,7 @@ impl Aggregation {
         tenant: &TenantId,
     ) -> Result<bool, Failure> {
         for (suffix, id) in &self.upstream {
-            let stored = store.get(&(checkpoint_key_prefix(tenant, suffix) + id))?;
+            let stored = store.get(&(aggregation_checkpoint_key_prefix(tenant, suffix) + id))?;
             if stored
                 .as_deref()
                 .map(Checkpoint::decode)
@@ -40,10 +41,10 @@ impl Aggregation {
         Ok(true)
     }
 
-    /// Returns the key prefix that is shared by the checkpoints of all aggregations whose outputs
-    /// may have the same names.
+    /// Returns the key prefix of the checkpoint (persisted progress) of this aggregation rule. All
+    /// aggregation rules whose output metrics may have the same names share it.
     fn checkpoint_key_prefix(&self, tenant: &TenantId) -> String {
-        checkpoint_key_prefix(tenant, &self.output_metric_name_suffix())
+        aggregation_checkpoint_key_prefix(tenant, &self.output_metric_name_suffix())
     }
 
     pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
@@ -72,7 +73,7 @@ impl Aggregation {
             let selectors = checkpoint
                 .selectors
                 .iter()
-                .map(|text| parse_checkpoint_selector(text))
+                .map(|text| parse_selector_from_aggregation_checkpoint(text))
                 .collect::<Result<Vec<_>, _>>()?;
             if selectors
                 .iter()
@@ -84,8 +85,8 @@ impl Aggregation {
         Ok(predecessors)
     }
 
-    /// Converts a checkpoint written by an earlier Isobar version, which holds only the time up to
-    /// which the `total` outputs were final.
+    /// Converts an aggregation checkpoint (persisted progress) written by an earlier Isobar
+    /// version, which holds only the time up to which the `total` outputs were final.
     pub(super) fn convert_legacy_checkpoint(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
         let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
             .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
@@ -95,7 +96,7 @@ impl Aggregation {
             aggregated_until: time - self.interval,
             settled_until: time,
             frozen_until: if self.has_running_total_outputs() {
-                self.align_to_interval(settled_until)
+                self.round_down_to_interval_boundary(settled_until)
             } else {
                 0
             },
@@ -116,16 +117,17 @@ impl Aggregation {
         };
         let latest = || predecessors.iter().filter(|other| !is_succeeded(other));
 
-        // Intervals that still accepted late samples under the aggregation's earlier versions can
-        // still be recomputed, unless those versions ended long ago.
-        let bound = self.align_to_interval(time - self.settle);
+        // After an edit of the aggregation rule, the intervals that still accepted late samples
+        // before the edit can still be recomputed, unless the rule's earlier versions ended long
+        // ago.
+        let bound = self.round_down_to_interval_boundary(time - self.settle);
         let revisable_from = latest()
             .map(|other| other.settled_until)
             .fold(bound, i64::min)
-            .max(self.align_to_interval(bound - DAY));
-        // Outputs of the aggregation's earlier versions can be recomputed only if all of them were
-        // written with the same relabeling, which may not be so when aggregations are merged.
-        // Otherwise they are frozen.
+            .max(self.round_down_to_interval_boundary(bound - DAY));
+        // The output samples that earlier versions of the aggregation rule wrote can be recomputed
+        // only if all versions used the same relabeling, which may not be so when rules are merged.
+        // Otherwise those samples stay unchanged.
         let has_common_relabeling = |other: &Checkpoint| {
             !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
         };

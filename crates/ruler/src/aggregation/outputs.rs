@@ -1,5 +1,5 @@
-//! Converts aggregated inputs into output series, compares them with the stored series, and writes
-//! the difference.
+//! Turns the results of a stream aggregation into output series, compares them with the stored
+//! series, and writes the difference.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,25 +11,27 @@ use model::{Failure, Labels, METRIC_NAME, TimeRange, stale_nan};
 use super::checkpoint::Checkpoint;
 use super::fold::{AggregatedRange, Cell, OutputGroup};
 use super::store::{AggregationStore, WriteMode, run_blocking};
-use super::sum::{Point, finite_samples, sample_value_at};
+use super::sum::{Point, samples_without_nan_or_infinity, sample_value_at};
 use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers};
 use crate::sample::SampleValue::{self, Float};
 
-/// A `total` output continues from its last value if its inputs reappear within this time, in ms.
+/// A stream aggregation's cumulative (`total`) output continues from its last value if its input
+/// series reappear within this time, in ms.
 const RESUMES_WITHIN: i64 = 30 * DAY;
 /// The maximum number of series and of samples in one write.
 const MAX_SERIES: usize = 5_000;
 const MAX_SAMPLES: usize = 100_000;
 
-/// For each output series that the aggregation's backfill has reached, the time range in which
-/// another writer (an aggregation, rule or sender) has stored samples.
+/// For each output series that the aggregation has started to backfill, the time range of the
+/// samples that something else (another aggregation, a rule or a remote write client) has already
+/// stored in it.
 pub(super) type ForeignSpans = HashMap<Labels, Option<TimeRange>>;
 
 /// Why an aggregation computes a time range, which decides what happens to output samples that are
 /// already stored.
 pub(super) enum WritePurpose<'a> {
-    /// Writes the outputs of new intervals. Stored values are replaced only if they may be from an
-    /// interrupted attempt.
+    /// Writes the aggregation's outputs for new intervals. Values already stored there are replaced
+    /// only with `may_replace`, for example after an interrupted attempt.
     Append { may_replace: bool },
     /// Rewrites the outputs of intervals whose inputs have changed, replacing the stored values.
     Revise,
@@ -44,15 +46,18 @@ pub(super) struct WriteOutcome {
     /// The number of samples that were sent to storage.
     pub(super) samples: usize,
     pub(super) replaced_series: usize,
-    /// The reason why storage rejected some outputs. A retry may succeed.
+    /// The reason why storage rejected some of the aggregation's output samples. A retry may
+    /// succeed.
     pub(super) rejection: Option<String>,
-    /// The reason why some outputs cannot be stored at all.
+    /// The reason why some of the aggregation's output series cannot be stored at all, such as
+    /// conflicting labels.
     pub(super) conflict: Option<String>,
-    /// Whether output values stored by another writer (an aggregation, rule or sender) were kept,
-    /// and whether the kept values omit some of this aggregation's inputs.
+    /// Whether values that another aggregation, a rule or a client had stored in the output series
+    /// were kept. `left_out_series` says whether the kept values omit some of this aggregation's
+    /// input series.
     pub(super) kept_foreign: bool,
     pub(super) left_out_series: bool,
-    /// The metric names of the relabeled outputs.
+    /// The metric names of the aggregation's output series after output relabeling.
     pub(super) relabeled_names: BTreeSet<String>,
 }
 
@@ -62,28 +67,31 @@ struct ComputedSeries {
     output: Output,
     has_added_series: bool,
     zero: Option<SampleValue>,
-    /// For each interval, the value, or the increase if the output is a total.
+    /// For each aggregation interval, the output's value or, for a cumulative (`total`) output, its
+    /// increase in that interval.
     values: Vec<Option<SampleValue>>,
-    /// For each interval of a `total` output, whether the output has recent input samples.
+    /// For each aggregation interval of a cumulative (`total`) output, whether any input series had
+    /// a recent sample.
     is_live: Vec<bool>,
 }
 
 /// The difference between a computed output series and the stored one.
 struct SeriesDiff {
     labels: Labels,
-    /// All samples that the series should have in the range.
+    /// All samples that the aggregation's output series should have in the computed time range.
     samples: Vec<Point>,
-    /// The subset of `samples` at timestamps that have no stored sample.
+    /// The computed output samples at whose timestamps nothing is stored yet.
     missing: Vec<Point>,
-    /// The first timestamp at which a different value or a staleness marker is stored.
+    /// The first timestamp at which the stored output series has a staleness marker or a value
+    /// other than the computed one.
     differs_from: Option<i64>,
     replaces_value: bool,
-    /// Whether the samples that another writer stored for this output series, and that are kept,
-    /// omit some of its inputs.
+    /// Whether this output series keeps samples that another aggregation, a rule or a client
+    /// stored, and these omit some of this aggregation's input series.
     lacks_inputs: bool,
 }
 
-fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
+fn series_data_to_points(series: &SeriesData) -> Option<Vec<Point>> {
     Some(
         (0..series.timestamps.len())
             .map(|row| (series.timestamps[row], sample_value_at(series, row)))
@@ -92,7 +100,7 @@ fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
 }
 
 fn time_range_of_finite_samples(series: &SeriesData) -> Option<TimeRange> {
-    let mut times = finite_samples(series, 0..series.timestamps.len()).map(|(time, _)| time);
+    let mut times = samples_without_nan_or_infinity(series, 0..series.timestamps.len()).map(|(time, _)| time);
     let first = times.next()?;
     Some(TimeRange::from_inclusive_bounds(first, times.next_back().unwrap_or(first)))
 }
@@ -118,7 +126,7 @@ fn aggregated_value_for_interval(
 }
 
 impl Aggregation {
-    fn compute_outputs_for_label_group(
+    fn compute_output_series_for_label_group(
         &self,
         range: TimeRange,
         labels: &Labels,
@@ -178,8 +186,8 @@ impl Aggregation {
         for part in parts {
             let positions: HashMap<Labels, usize> =
                 computed.iter().map(|series| series.labels.clone()).zip(0..).collect();
-            // Label conflicts under an earlier relabeling are not reported again; they were
-            // reported while it applied.
+            // Discard the label conflicts that arise under the aggregation's earlier relabeling
+            // rules. They were reported while those rules were in force.
             for earlier in Arc::clone(&part.spec)
                 .compute_outputs_without_label_conflicts(part, &mut WriteOutcome::default())
             {
@@ -195,8 +203,8 @@ impl Aggregation {
         computed
     }
 
-    /// Returns the output series for the aggregated inputs under this aggregation's relabeling,
-    /// except those with conflicting labels.
+    /// Returns the aggregation's output series after its output relabeling, except those whose
+    /// labels conflict with another series.
     fn compute_outputs_without_label_conflicts(
         &self,
         fold: AggregatedRange,
@@ -206,7 +214,7 @@ impl Aggregation {
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
         let mut computed: Vec<ComputedSeries> = groups
-            .flat_map(|(labels, group)| self.compute_outputs_for_label_group(fold.range, &labels, group))
+            .flat_map(|(labels, group)| self.compute_output_series_for_label_group(fold.range, &labels, group))
             .collect();
         if self.output_relabeling.is_empty() && self.quantiles.is_empty() {
             return computed;
@@ -238,8 +246,9 @@ impl Aggregation {
     }
 }
 
-/// Returns whether any output of `fold` has a stored sample in `range`.
-pub(super) async fn has_stored_output_samples(
+/// Returns whether any output series of the aggregation result `fold` has a stored sample in
+/// `range`.
+pub(super) async fn has_stored_aggregation_output_samples(
     store: &dyn AggregationStore,
     spec: &Arc<Aggregation>,
     fold: AggregatedRange,
@@ -258,19 +267,21 @@ pub(super) async fn has_stored_output_samples(
         .is_empty())
 }
 
-/// The stored data of an output series.
+/// What storage already holds of one output series of a stream aggregation.
 struct StoredSeries {
-    /// The stored samples, starting at the end of the interval before the range.
+    /// The stored samples of the output series, from the last timestamp before the computed range
+    /// onwards.
     samples: Vec<Point>,
-    /// The value of a `total` output just before the range.
+    /// The value of a cumulative (`total`) output just before the computed time range, from which
+    /// it continues.
     base: Option<SampleValue>,
     foreign_span: Option<TimeRange>,
 }
 
 impl ComputedSeries {
-    /// Replaces the values of the first intervals with those of `earlier`, which was computed with
-    /// the aggregation's earlier relabeling rules. Returns whether the result omits some inputs of
-    /// this series.
+    /// Replaces the values of the first intervals with those of `earlier`, the same output series
+    /// as computed before the aggregation's relabeling rules were edited. Returns whether the
+    /// replaced values omit input series that the current rules include.
     fn overlay_values_of_earlier_relabeling(&mut self, earlier: Self) -> bool {
         let mut differs = false;
         for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
@@ -283,9 +294,9 @@ impl ComputedSeries {
         differs && self.has_added_series
     }
 
-    /// Compares the series with its stored samples. With `extend_totals`, a changed `total` output
-    /// is continued to the end of the range, so that a query at the current time finds it even if
-    /// all its senders lag.
+    /// Compares the computed output series with its stored samples. With `extend_totals`, a
+    /// cumulative (`total`) output that has changed gets samples up to the end of the range, so
+    /// that a query at the current time finds it even if all its input series lag.
     fn diff_with_stored(
         self,
         stored: StoredSeries,
@@ -348,7 +359,8 @@ impl ComputedSeries {
                     .filter(|_| is_live || old_value.is_some() || extend_totals && has_changed)
                     .or(old_value.clone())
             } else if self.output == Output::SumLast {
-                // A staleness marker that arrives late removes a stored value.
+                // Do not fall back to the stored `sum_last` value: an input's staleness marker that
+                // arrives late must be able to remove it.
                 value
             } else {
                 value.or(old_value.clone())
@@ -376,8 +388,9 @@ impl ComputedSeries {
                 }
                 (None, None) if had_value => {
                     difference.samples.push((end, Float(stale_nan())));
-                    // Storage drops a staleness marker inside a series that has continued, so a
-                    // missing marker alone is no reason to write.
+                    // Storage drops a staleness marker that is followed by further samples of its
+                    // series. A missing marker is therefore expected, and alone is no reason to
+                    // write the series.
                     if !extend_totals || !difference.missing.is_empty() {
                         difference.missing.push((end, Float(stale_nan())));
                     }
@@ -444,7 +457,7 @@ impl OutputWriter<'_> {
             .read_and_map_series(
                 labels().collect(),
                 TimeRange::from_inclusive_bounds(range.after, range.until),
-                stored_samples,
+                series_data_to_points,
             )
             .await?;
 
@@ -458,8 +471,9 @@ impl OutputWriter<'_> {
 
         let idle = totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
         let idle = idle.map(|series| series.labels.clone()).collect();
-        // While the backfill is incomplete, a `total` output must not continue from a backfilled
-        // value, because the values that are backfilled next would exceed it.
+        // While older intervals are still being backfilled, a cumulative (`total`) output must not
+        // continue from a backfilled value. Later backfilled values would exceed it, which would
+        // look like a counter reset.
         let is_ahead_of_history = self.checkpoint.history_until.is_some() && range.after >= start;
         let oldest = if is_ahead_of_history { start } else { range.after - RESUMES_WITHIN };
         let latest =

@@ -1,5 +1,6 @@
-//! Encodes the relabeling of an aggregation for its checkpoint. Samples that arrive after an edit,
-//! but have timestamps before it, are relabeled with the rules that applied at their time.
+//! Encodes the relabeling rules of a stream aggregation, to persist them with its progress. After
+//! the rules are edited, samples that arrive with timestamps before the edit are still relabeled
+//! with the old rules.
 
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};

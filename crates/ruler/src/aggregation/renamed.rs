@@ -12,8 +12,9 @@ use super::sum::Point;
 
 /// The maximum number of distinct sets of label names that are tracked per metric.
 const MAX_SHAPES: usize = 32;
-/// The maximum number of new series that may continue one old series. If more match it, a new label
-/// has split the counter, and they are not HA replicas.
+/// The maximum number of new series that may be treated as continuing one old series under
+/// different labels. If more match it, they are not its HA replicas, but parts into which a new
+/// label has split the counter.
 const MAX_REPLICAS: usize = 3;
 
 /// The sorted label names of a series.
@@ -36,14 +37,15 @@ pub(super) fn metric_and_target_labels(labels: &Labels) -> Labels {
 struct RenameCandidates {
     shape: LabelNames,
     positions: Vec<usize>,
-    /// For each subset of the label names, built on demand: a map from the values of those labels
-    /// to the matching new series, as positions in the list of their first samples.
+    /// Lookup tables, built on demand for each subset of the label names. Each maps the values of
+    /// those labels to the new series that have them, given as indexes into the list of the new
+    /// series' first samples.
     indexes: HashMap<LabelNames, HashMap<Labels, Vec<usize>>>,
 }
 
 impl RenameCandidates {
-    /// Finds the new series that equal `labels` in the `common` label names, and returns their
-    /// positions in `first_samples`.
+    /// Finds the new series that have the same values as `labels` for the label names in `common`,
+    /// and returns their indexes in `first_samples`.
     fn find_candidates_matching_labels(
         &mut self,
         first_samples: &[FirstSample],
@@ -71,9 +73,8 @@ pub(super) struct RenamedSeries {
     /// Up to three distinct values of each label, per metric and target. Two values suggest that
     /// the label's value was changed; three mean that the label distinguishes different series.
     values: HashMap<(Labels, String), BTreeSet<String>>,
-    /// New series that may continue an old series with one label value changed. Each entry has the
-    /// new series' position in `first_samples`, the changed label's name, and the old series' last
-    /// sample.
+    /// New series that may be an old series with one label value changed, as (index of the new
+    /// series in `first_samples`, name of the changed label, last sample of the old series).
     with_other_value: Vec<(usize, String, Point)>,
 }
 
@@ -99,8 +100,8 @@ impl RenamedSeries {
     pub(super) fn match_old_series_to_renamed_series(&mut self, series: &SeriesData) {
         let labels = &series.labels;
         let shape = label_names(&series.labels);
-        // Without an `instance` label, a changed value cannot be distinguished from one pod
-        // replacing another.
+        // Treat a changed label value as a renamed series only if there is an `instance` label.
+        // Without one, the change cannot be distinguished from one pod replacing another.
         let mut changeable: Vec<(&str, &str)> =
             labels.iter().filter(|(name, _)| !is_target_label(name)).collect();
         changeable.retain(|(name, value)| {
@@ -138,8 +139,9 @@ impl RenamedSeries {
 
     pub(super) fn into_first_samples(mut self) -> Vec<FirstSample> {
         for (position, name, last) in self.with_other_value {
-            // A label with three or more values distinguishes series, so the old series has ended
-            // rather than been renamed.
+            // The new series continues the old one only if the changed label has had exactly two
+            // values. With three or more, the label distinguishes different series, so the old
+            // series has ended rather than been renamed.
             let first = &mut self.first_samples[position];
             if self
                 .values

@@ -44,7 +44,7 @@ fn aggregation_taken_over_error() -> Failure {
 
 /// Returns the reason why samples were rejected, ignoring samples that are past retention or
 /// already stored.
-fn sample_rejection_reason(mut report: WriteReport) -> Option<String> {
+fn aggregation_output_rejection_reason(mut report: WriteReport) -> Option<String> {
     report
         .examples
         .retain(|reason, _| ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason));
@@ -102,7 +102,7 @@ impl AggregationStore for ClusterStore<'_> {
                 WriteMode::Replace(range) => sink.replace_samples_in_range(batch, range).await?,
                 WriteMode::Append | WriteMode::Backfill => vec![sink.write(batch).await?],
             };
-            Ok(reports.into_iter().find_map(sample_rejection_reason))
+            Ok(reports.into_iter().find_map(aggregation_output_rejection_reason))
         })
     }
 

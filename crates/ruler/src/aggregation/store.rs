@@ -8,7 +8,7 @@ use model::seam::{BoxFuture, SeriesData};
 use model::{Failure, Labels, MatchOp, Matcher, TimeRange};
 use parking_lot::Mutex;
 
-use super::sum::{Point, finite_samples};
+use super::sum::{Point, samples_without_nan_or_infinity};
 use super::{DAY, HOUR};
 use crate::seam::SeriesVisitor;
 
@@ -123,7 +123,7 @@ impl dyn AggregationStore + '_ {
         range: TimeRange,
     ) -> Result<HashMap<Labels, Point>, Failure> {
         self.read_and_map_series(series, range, |series| {
-            finite_samples(series, 0..series.timestamps.len()).next_back()
+            samples_without_nan_or_infinity(series, 0..series.timestamps.len()).next_back()
         })
         .await
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use engine::histograms::{add_or_subtract_histograms, divided_histogram, is_reset_ignoring_hint};
+use engine::histograms::{add_or_subtract_histograms, divided_histogram, is_histogram_counter_reset_ignoring_hint};
 use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
@@ -22,7 +22,7 @@ pub(super) fn sample_value_at(series: &SeriesData, row: usize) -> SampleValue {
 }
 
 /// Returns the finite samples at the given indexes of a series.
-pub(super) fn finite_samples(
+pub(super) fn samples_without_nan_or_infinity(
     series: &SeriesData,
     rows: Range<usize>,
 ) -> impl DoubleEndedIterator<Item = Point> {
@@ -67,7 +67,7 @@ impl SampleValue {
     pub(super) fn increase_since(&self, previous: &Self) -> Self {
         match (self, previous) {
             (Float(now), Float(before)) if now >= before => Float(now - before),
-            (Histogram(now), Histogram(before)) if !is_reset_ignoring_hint(now, before) => {
+            (Histogram(now), Histogram(before)) if !is_histogram_counter_reset_ignoring_hint(now, before) => {
                 add_or_subtract_histograms(now, before, true)
                     .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase)))
             }
@@ -132,8 +132,8 @@ pub(super) struct ValueSum {
 }
 
 impl ValueSum {
-    /// Adds a value to the sum. A float is skipped in a sum of histograms, and so is any other
-    /// incompatible value; the caller has already counted it as ignored.
+    /// Adds a value to the sum. A value of an incompatible type, such as a float in a sum of
+    /// histograms, is skipped; the caller has already counted it as ignored.
     pub(super) fn add_value_to_sum(&mut self, term: &SampleValue) {
         if let Some(sum) = self.value.as_ref().map_or_else(|| Some(term.clone()), |sum| sum.checked_add(term))
         {

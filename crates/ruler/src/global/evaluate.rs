@@ -1,4 +1,5 @@
-//! Evaluates one global rule at one evaluation time, without applying its effects.
+//! Evaluates one global rule (a rule over all regions) at one evaluation time, without writing its
+//! samples or sending its alerts.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +10,7 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
-use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_for_failed_query};
+use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, global_rule_outcome_after_failed_query};
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
@@ -55,7 +56,7 @@ impl RunningGroup {
                 outcome.state.coverage = coverage;
                 outcome
             }
-            Err(error) => self.outcome_for_failed_evaluation(rule, previous_state, due, error),
+            Err(error) => self.outcome_for_failed_global_rule_evaluation(rule, previous_state, due, error),
         };
 
         // Extend the end time of firing alerts, so that a slow rule query does not make them expire
@@ -80,8 +81,8 @@ impl RunningGroup {
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self.shared.global_recordings.read().find_raw_series_behind_rule(&self.group, rule);
-        self.mark_regions_with_delivered_backlog(&sources, state, time).await;
+        let sources = self.shared.global_recordings.read().find_transitive_input_series_of_rule(&self.group, rule);
+        self.mark_regions_caught_up_after_outage(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
         let attempts = AtomicUsize::new(0);
@@ -94,7 +95,7 @@ impl RunningGroup {
                     .queries
                     .instant_query_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
                     .await;
-                sources.remove_unrelated_regions(&mut coverage);
+                sources.remove_regions_not_read_by_rule(&mut coverage);
                 outages.lock().record_outage(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
                 if is_strict && !coverage.unavailable.is_empty() {
                     return Err(Failure::unavailable(coverage.warnings, RETRY_AFTER));
@@ -111,7 +112,7 @@ impl RunningGroup {
         self.record_region_outages_between_evaluations(state, &coverage);
         let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
         if is_strict
-            && let Some(region) = self.find_region_without_new_samples(&sources, &state.outages, time).await
+            && let Some(region) = self.find_recovered_region_without_new_samples(&sources, &state.outages, time).await
         {
             let message = format!("region {region} has returned, but has no new samples yet");
             return Err(Failure::unavailable(message, Duration::ZERO));
@@ -140,7 +141,7 @@ impl RunningGroup {
     }
 
     /// Returns the outcome of a failed evaluation, in which the alerts keep their state.
-    fn outcome_for_failed_evaluation(
+    fn outcome_for_failed_global_rule_evaluation(
         &self,
         rule: &Rule,
         mut state: RuleState,
@@ -157,7 +158,7 @@ impl RunningGroup {
         }
 
         state.coverage = Coverage::default();
-        outcome_for_failed_query(&self.group, rule, state, self.eval_time_with_resend_delay(due, None), error)
+        global_rule_outcome_after_failed_query(&self.group, rule, state, self.eval_time_with_resend_delay(due, None), error)
     }
 }
 

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use model::Matcher;
 use model::scope::REGION_LABEL;
-use promql::quote::quote;
+use promql::quote::quote_go_string;
 
 use super::sources::SourceSeries;
 use crate::evaluation::RuleState;
@@ -18,18 +18,19 @@ const MINUTE: i64 = 60_000;
 /// not resumed after twice the length of the outage is considered ended.
 const MIN_BACKLOG_WAIT: i64 = 2 * MINUTE;
 const MAX_BACKLOG_WAIT: i64 = 30 * MINUTE;
-/// The step and the maximum range, in ms, of the check for gaps in this cluster's own ingestion
-/// that precedes a rule evaluation.
+/// Before a global rule is evaluated, this cluster checks its own ingestion for gaps. These are the
+/// step and the maximum time range of that check, in ms.
 const OWN_CHECK_STEP: i64 = 2_000;
 const OWN_CHECK_RANGE: i64 = 10 * MINUTE;
 
 #[derive(Clone, Debug, PartialEq)]
 struct Outage {
     region: String,
-    /// The time from the rule's last read of the region until the region was last unavailable, in
-    /// ms.
+    /// The period of the outage in ms: from the rule's last successful read of the region until the
+    /// region was last unavailable.
     time: Range<i64>,
-    /// The evaluation time at which the region's backlog was found to be delivered, in ms.
+    /// The evaluation time in ms at which the samples that were delayed by the region's outage were
+    /// found to have arrived.
     caught_up_at: Option<i64>,
 }
 
@@ -82,11 +83,11 @@ impl Outages {
 }
 
 impl Outage {
-    /// Returns two queries per selector, to be evaluated at `time`: for the region's series before
-    /// the outage, and for those with a sample after it.
-    fn queries_before_and_after_outage(&self, sources: &SourceSeries, time: i64) -> Vec<(String, String)> {
+    /// Returns two PromQL queries per selector, to be evaluated at `time`: one for the series that
+    /// the region had before its outage, and one for those with a sample after the outage.
+    fn promql_for_series_before_and_after_outage(&self, sources: &SourceSeries, time: i64) -> Vec<(String, String)> {
         let format_matcher = |matcher: &Matcher| {
-            format!("{}{}{}", quote(matcher.name()), matcher.match_op().as_str(), quote(matcher.value()))
+            format!("{}{}{}", quote_go_string(matcher.name()), matcher.match_op().as_str(), quote_go_string(matcher.value()))
         };
         let region = Matcher::equal(REGION_LABEL, &self.region);
         let queries = sources.selectors.iter().map(|matchers| {
@@ -101,7 +102,7 @@ impl Outage {
 impl RunningGroup {
     /// Determines which recovered regions have received their backlog by `time`. Must run before
     /// the rule's query reads those regions.
-    pub(super) async fn mark_regions_with_delivered_backlog(
+    pub(super) async fn mark_regions_caught_up_after_outage(
         &self,
         sources: &SourceSeries,
         state: &mut RuleState,
@@ -122,11 +123,11 @@ impl RunningGroup {
             .filter(|outage| outage.caught_up_at.is_none() && !failing.contains(&outage.region))
         {
             let lagging = outage
-                .queries_before_and_after_outage(sources, time)
+                .promql_for_series_before_and_after_outage(sources, time)
                 .into_iter()
                 .map(|(before, after)| format!("count({before} unless {after})"));
             if self
-                .has_empty_result_in_region(&outage.region, &lagging.collect::<Vec<_>>().join(" or "), time)
+                .is_query_result_empty_in_region(&outage.region, &lagging.collect::<Vec<_>>().join(" or "), time)
                 .await
             {
                 outage.caught_up_at = Some(time);
@@ -135,7 +136,7 @@ impl RunningGroup {
     }
 
     /// Returns a region that has just recovered and has no new sample at all for the rule yet.
-    pub(super) async fn find_region_without_new_samples(
+    pub(super) async fn find_recovered_region_without_new_samples(
         &self,
         sources: &SourceSeries,
         outages: &Outages,
@@ -151,12 +152,12 @@ impl RunningGroup {
             }
 
             let counts = outage
-                .queries_before_and_after_outage(sources, time)
+                .promql_for_series_before_and_after_outage(sources, time)
                 .into_iter()
                 .map(|(before, after)| (format!("count({before})"), format!("count({after})")));
             let (before, after): (Vec<_>, Vec<_>) = counts.unzip();
             let query = format!("({}) unless ({})", before.join(" or "), after.join(" or "));
-            if !before.is_empty() && !self.has_empty_result_in_region(&outage.region, &query, time).await {
+            if !before.is_empty() && !self.is_query_result_empty_in_region(&outage.region, &query, time).await {
                 return Some(outage.region.clone());
             }
         }
@@ -165,7 +166,7 @@ impl RunningGroup {
 
     /// Returns whether `region` responds to `query` with an empty result. Errors are not reported
     /// here, because the rule's own query reports them too.
-    async fn has_empty_result_in_region(&self, region: &str, query: &str, time: i64) -> bool {
+    async fn is_query_result_empty_in_region(&self, region: &str, query: &str, time: i64) -> bool {
         if query.is_empty() {
             return true;
         }

@@ -1,4 +1,5 @@
-//! The firing alerts of global rules in the coordination store, and how a group is resumed from them.
+//! Stores the firing alerts of global (multi-region) rules in the coordination store, and resumes a
+//! rule group from these records.
 //!
 //! The last evaluation cannot be repeated as for a local rule, because other regions may be missing
 //! by then. The key of a record is `firing/GROUP/RULE-ALERT` (hashes). Its value has two lines of
@@ -16,13 +17,13 @@ use serde_json::json;
 use super::Evidence;
 use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
-use crate::keep_firing::key_prefixes_by_rule;
+use crate::keep_firing::alert_record_key_prefix_per_rule;
 use crate::restore::LastSample;
 use crate::resume::rule_state_from_alert_series;
 use crate::rule::{Group, Rule};
 
-/// If two evaluations of a rule group are further apart than its interval plus this many ms, a
-/// region outage between them may have gone unnoticed.
+/// The tolerated delay of a rule group's evaluation, in ms. After a longer gap than the interval
+/// plus this delay, a region outage may have gone unnoticed.
 const MAX_EVALUATION_GAP: i64 = 10_000;
 
 type Pairs = Vec<(String, String)>;
@@ -45,13 +46,13 @@ fn encode_alert_record(labels: &Labels, alert: &Alert, evidence: &Evidence) -> V
     format!("{stored}\n{}", pairs(&alert.annotations)).into_bytes()
 }
 
-fn first_line(record: &[u8]) -> &[u8] {
+fn alert_record_without_annotations(record: &[u8]) -> &[u8] {
     record.split(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 
 /// Decodes a record into the alert as it was after the evaluation at `last_eval_time`.
 fn decode_alert_record(record: &[u8], last_eval_time: i64) -> Option<(Labels, Alert)> {
-    let line = first_line(record);
+    let line = alert_record_without_annotations(record);
     let (labels, active_at, keep_firing_since, regions, degraded, confirmed_at): StoredAlert =
         serde_json::from_slice(line).ok()?;
     let annotations: Pairs = serde_json::from_slice(&record[line.len()..]).ok()?;
@@ -71,7 +72,7 @@ fn firing_alerts_key_prefix(group: &Group) -> String {
     format!("firing/{:032x}/", group.id_hash())
 }
 
-pub(crate) fn complete_evaluation_marker_key(group: &Group) -> String {
+pub(crate) fn key_of_all_regions_evaluated_marker(group: &Group) -> String {
     firing_alerts_key_prefix(group) + "complete"
 }
 
@@ -79,10 +80,10 @@ impl RunningGroup {
     /// Updates the records in the coordination store to match the firing alerts of the rules.
     pub(super) async fn record_firing_alerts(&self, is_complete: bool) {
         let mut records = BTreeMap::from_iter(
-            is_complete.then(|| (complete_evaluation_marker_key(&self.group), b"true".to_vec())),
+            is_complete.then(|| (key_of_all_regions_evaluated_marker(&self.group), b"true".to_vec())),
         );
         for (index, prefix) in
-            key_prefixes_by_rule(&self.group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
+            alert_record_key_prefix_per_rule(&self.group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
         {
             let rule = self.rules[index].lock();
             for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| alert.state == AlertState::Firing)
@@ -95,15 +96,15 @@ impl RunningGroup {
 
         // Records are compared by their first line, which excludes the annotations, because
         // annotations that contain a value change at every evaluation.
-        self.replace_coordination_records(&firing_alerts_key_prefix(&self.group), records, |a, b| {
-            first_line(a) == first_line(b)
+        self.replace_stored_alert_records(&firing_alerts_key_prefix(&self.group), records, |a, b| {
+            alert_record_without_annotations(a) == alert_record_without_annotations(b)
         })
         .await;
     }
 
     /// Deletes the firing-alert records of a removed group.
     pub(crate) async fn delete_firing_alerts(&self) {
-        self.replace_coordination_records(
+        self.replace_stored_alert_records(
             &firing_alerts_key_prefix(&self.group),
             BTreeMap::new(),
             <[u8]>::eq,
@@ -127,7 +128,7 @@ impl RunningGroup {
             // Keeps only the firing alerts that belong to this rule, because another rule or group
             // may have alerts of the same name.
             let own_alerts: BTreeSet<Labels> =
-                crate::resume::alerts_owned_by_rule(group, rule, alert_samples).collect();
+                crate::resume::stored_alerts_produced_only_by_rule(group, rule, alert_samples).collect();
             state
                 .alerts
                 .retain(|labels, alert| alert.state == AlertState::Pending || own_alerts.contains(labels));
@@ -144,8 +145,9 @@ impl RunningGroup {
         }))
         .await;
 
-        // An alert's record is deleted only after its series has ended, so a record may outlive the
-        // alert. Records of alerts whose series has a staleness marker are skipped.
+        // Skip the stored records of alerts whose `ALERTS_FOR_STATE` series has a staleness marker.
+        // Such alerts have resolved; their records remain because they are deleted only after the
+        // marker is written.
         let markers = alert_samples
             .iter()
             .filter(|(labels, _, value)| is_stale(*value) && labels.metric_name() == "ALERTS_FOR_STATE");
@@ -153,7 +155,7 @@ impl RunningGroup {
             .map(|(labels, at, _)| (labels.without_label(METRIC_NAME), at + group.query_offset))
             .collect();
         for (index, prefix) in
-            key_prefixes_by_rule(group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
+            alert_record_key_prefix_per_rule(group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
         {
             for (labels, mut alert) in self.read_stored_firing_alerts(&prefix, last_eval_time) {
                 if ended.get(&labels).is_none_or(|at| *at < alert.active_at) {

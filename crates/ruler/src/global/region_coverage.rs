@@ -17,57 +17,62 @@ use crate::evaluation::{Alert, AlertState};
 pub struct Coverage {
     /// All configured regions, sorted.
     pub regions: Vec<String>,
-    /// The value of the region label on the series of each region. A region that is a copy of
-    /// another has the label of the original, and a federated source has none.
+    /// For each region, the value of the region label on its series. A region that replicates
+    /// another has the label of the original, and a source that is itself a federation of regions
+    /// has none.
     pub labels: BTreeMap<String, String>,
     /// The region that evaluates the rule.
     pub own_region: Option<String>,
-    /// The last observed outage of each region, in ms, whether or not a rule queried the region
-    /// then.
+    /// The time range in ms of the last observed outage of each region, whether or not a rule
+    /// queried the region during it.
     pub past_outages: BTreeMap<String, Range<i64>>,
-    /// The regions that returned data.
+    /// The regions that returned data for the rule's query.
     pub with_data: BTreeSet<String>,
     /// The regions whose query failed.
     pub unavailable: BTreeSet<String>,
     /// The regions that responded, but warned of a partial result.
     pub degraded: BTreeSet<String>,
-    /// The regions whose data is missing from many older samples of the recording rule outputs that
-    /// the query read, but not from their newest samples.
+    /// The regions that were missing when many older samples of the query's input series were
+    /// written by recording rules, but not when their newest samples were.
     pub gaps: BTreeSet<String>,
-    /// All regions whose data is incomplete in the result: those in `unavailable`, `degraded` and
-    /// `gaps`, those missing from the newest samples of recording rule outputs, and those that have
-    /// not caught up.
+    /// All regions whose data is incomplete in the query result: those in `unavailable`, `degraded`
+    /// and `gaps`, those that were missing when recording rules wrote the newest input samples, and
+    /// those whose data has not caught up.
     pub missing: BTreeSet<String>,
     /// The errors and warnings of the regions.
     pub warnings: String,
 }
 
-/// The evaluation that last established the state of a global alert.
+/// The last rule evaluation that determined the state of a global alert (one whose rule queries
+/// several regions): its time and the regions that it covered.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Evidence {
     /// The evaluation time, in ms.
     pub at: i64,
     /// The regions that have returned data while the alert was active.
     pub regions: BTreeSet<String>,
-    /// The subset of `regions` that warned of a partial result in every evaluation. They are
-    /// tracked so that a region that always warns cannot keep an alert firing.
+    /// The subset of `regions` that warned of a partial result in every evaluation of the alert. A
+    /// partial result from these may resolve the alert; otherwise a region that always warns would
+    /// keep it firing forever.
     pub degraded: BTreeSet<String>,
-    /// The regions that were missing only from older recorded samples ([`Coverage::gaps`]). Gaps
-    /// that already existed while the alert was active do not prevent its resolution.
+    /// The regions that were missing only when recording rules wrote older input samples
+    /// ([`Coverage::gaps`]). Such gaps do not prevent the alert's resolution if they already
+    /// existed while it was active.
     pub gaps: BTreeSet<String>,
-    /// The regions that were missing from the evaluation.
+    /// The regions whose data was missing or incomplete in the rule evaluation.
     pub missing: BTreeSet<String>,
-    /// Whether this evaluation still confirms the alert. False once a later evaluation has failed
-    /// or lacked one of `regions`.
+    /// Whether this rule evaluation is still the valid evidence for the alert's state. False once a
+    /// later evaluation has failed or lacked the data of one of `regions`.
     pub is_current: bool,
 }
 
 impl Coverage {
-    /// Returns the mask of missing regions that is stored with the samples recorded from this
-    /// result.
+    /// Returns the set of missing regions, as a mask, that a recording rule stores with the samples
+    /// that it writes from this query result.
     pub(crate) fn missing_region_mask(&self) -> RegionMask {
-        // Regions that are missing only from older samples are left out of the mask. Otherwise they
-        // would propagate through a chain of recording rules for as long as each rule looks back.
+        // Leave out the regions that were missing only when older input samples were recorded.
+        // Otherwise a past outage would propagate through a chain of recording rules, for as long
+        // as each rule looks back.
         RegionMask::from_names(self.missing.difference(&self.gaps))
     }
 
@@ -81,7 +86,7 @@ impl Coverage {
     ) -> Evidence {
         let sole_region = labels
             .get(REGION_LABEL)
-            .filter(|region| self.with_data.contains(*region) && is_computed_per_region(expr));
+            .filter(|region| self.with_data.contains(*region) && expression_keeps_regions_separate(expr));
         let regions = sole_region.map_or_else(|| self.with_data.clone(), |region| [region.to_owned()].into());
         let degraded = self.degraded.intersection(&regions).cloned().collect();
         Evidence {
@@ -107,8 +112,8 @@ impl Alert {
                 evidence.degraded.extend(previous.degraded.difference(&evidence.regions).cloned());
                 evidence.regions.extend(previous.regions.iter().cloned());
             }
-            // A firing alert without recorded regions comes from an earlier Isobar version, and may
-            // depend on the regions that are missing now.
+            // A firing alert with no list of the regions that it depends on was created by an
+            // earlier Isobar version. Assume that it depends on the regions that are missing now.
             None if self.state == AlertState::Firing => evidence.regions.extend(evidence.missing.clone()),
             None => {}
         }
@@ -161,7 +166,7 @@ impl Alert {
 }
 
 /// Returns whether each sample of the result depends only on the series of the region in its label.
-fn is_computed_per_region(expr: &Expr) -> bool {
+fn expression_keeps_regions_separate(expr: &Expr) -> bool {
     let has_region = |names: &[String]| names.iter().any(|name| name == REGION_LABEL);
     let is_per_region = match &expr.kind {
         ExprKind::Aggregate(aggregate) => has_region(&aggregate.grouping) != aggregate.without,
@@ -176,7 +181,7 @@ fn is_computed_per_region(expr: &Expr) -> bool {
         ExprKind::String(text) => text != REGION_LABEL,
         _ => true,
     };
-    is_per_region && expr.children().into_iter().all(is_computed_per_region)
+    is_per_region && expr.children().into_iter().all(expression_keeps_regions_separate)
 }
 
 #[cfg(test)]

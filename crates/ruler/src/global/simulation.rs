@@ -17,7 +17,7 @@ use self::world::{END, EVALUATORS, SECOND, World};
 
 /// Runs the simulation for one seed, and returns its final state, including all notifications that
 /// were sent.
-fn simulate_seed(seed: u64) -> Arc<World> {
+fn run_global_rules_simulation(seed: u64) -> Arc<World> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
@@ -46,15 +46,15 @@ fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
 
     let mut tally = invariants::ScenarioCounts::default();
     for seed in first..first + count {
-        let world = simulate_seed(seed);
-        if let Err(error) = invariants::check_notification_invariants(&world, &mut tally) {
+        let world = run_global_rules_simulation(seed);
+        if let Err(error) = invariants::check_global_alert_notification_invariants(&world, &mut tally) {
             panic!("seed {seed}: {error}\n{}", world.format_simulation_report());
         }
     }
-    assert!(count < 16 || tally.covers_all_scenarios(), "{tally:?}");
+    assert!(count < 16 || tally.has_exercised_each_scenario_enough(), "{tally:?}");
 }
 
 #[test]
-fn the_same_seed_sends_the_same_notifications() {
-    assert_eq!(simulate_seed(3).format_simulation_report(), simulate_seed(3).format_simulation_report());
+fn global_rules_simulation_is_deterministic_for_a_seed() {
+    assert_eq!(run_global_rules_simulation(3).format_simulation_report(), run_global_rules_simulation(3).format_simulation_report());
 }

@@ -10,7 +10,8 @@ use model::{METRIC_NAME, MatchOp, Matcher};
 use super::Coverage;
 use crate::{Group, Rule, RuleScope};
 
-/// The global recording rules by the metric that they write, each with the hash and the interval of its group.
+/// The recording rules that query several regions, keyed by the metric that they write. Each comes
+/// with the ID hash and the evaluation interval of its rule group.
 #[derive(Debug, Default)]
 pub(crate) struct GlobalRecordingRules(BTreeMap<String, Vec<(Rule, u128, i64)>>);
 
@@ -20,8 +21,8 @@ pub(super) struct SourceSeries {
     /// The selectors of the raw series that the rule depends on. None of them selects the output of
     /// this region's global rules.
     pub(super) selectors: Vec<Vec<Matcher>>,
-    /// How long a change in the raw series can take to reach the rule through the recording rules
-    /// of other groups, in ms.
+    /// How long a change in the original input series can take to reach the rule through
+    /// intermediate recording rules of other groups, in ms.
     pub(super) delay: i64,
 }
 
@@ -58,7 +59,7 @@ impl GlobalRecordingRules {
         rules.into_iter().flatten().filter(has_labels).collect()
     }
 
-    pub(super) fn find_raw_series_behind_rule(&self, group: &Group, rule: &Rule) -> SourceSeries {
+    pub(super) fn find_transitive_input_series_of_rule(&self, group: &Group, rule: &Rule) -> SourceSeries {
         let mut sources = SourceSeries::default();
         let mut groups = BTreeSet::from([group.id_hash()]);
         let mut rules = vec![rule];
@@ -95,9 +96,9 @@ impl SourceSeries {
         self.selectors.iter().any(|matchers| matchers.iter().all(allows))
     }
 
-    /// Removes from `coverage` the regions that the rule cannot depend on. This is needed because a
-    /// selector of a recorded series is sent to all regions.
-    pub(super) fn remove_unrelated_regions(&self, coverage: &mut Coverage) {
+    /// Removes from `coverage` the regions that the rule's input series cannot come from. They may
+    /// be listed because a selector for a recording rule's output is sent to all regions.
+    pub(super) fn remove_regions_not_read_by_rule(&self, coverage: &mut Coverage) {
         let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
         let may_depend_on = |region: &String| {
             own_region.as_ref() == Some(region)
@@ -146,8 +147,8 @@ mod tests {
                 ..Coverage::default()
             };
             let sources = GlobalRecordingRules::new(&groups)
-                .find_raw_series_behind_rule(&groups[1], &groups[1].rules[index]);
-            sources.remove_unrelated_regions(&mut coverage);
+                .find_transitive_input_series_of_rule(&groups[1], &groups[1].rules[index]);
+            sources.remove_regions_not_read_by_rule(&mut coverage);
             assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::counting::selector_text;
 use super::filters::format_label_list;
-use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map};
+use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map_from_pairs};
 use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, StringMap};
 use crate::RuleSpec;
 
@@ -43,14 +43,14 @@ impl SloPeriod {
 
 /// Escapes `text` as an alert template that expands to exactly `text`.
 fn escape_as_template_literal(text: &str) -> String {
-    if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote(text)) } else { text.to_owned() }
+    if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote_go_string(text)) } else { text.to_owned() }
 }
 
 impl Slo {
     pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let mut rules: Vec<RuleSpec> =
             (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.sli_query_inputs().traffic.is_empty())
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.analyzed_sli_query_inputs().traffic.is_empty())
         {
             rules.extend(self.build_no_data_alerting_rules(alert, recorder));
         }
@@ -61,7 +61,7 @@ impl Slo {
     /// Returns a template that prints the labels of the SLO group that the alert is about, each
     /// preceded by a space.
     fn slo_group_labels_template(&self) -> String {
-        let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote(name))).collect();
+        let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote_go_string(name))).collect();
         let is_slo_label = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
         let label = "{{ $name }}={{ $value }}";
         format!(
@@ -69,12 +69,12 @@ impl Slo {
         )
     }
 
-    /// Returns the labels and runbook of the first enabled alert among `severities`, for an alert
-    /// that should be routed to the same people.
+    /// Returns the labels and runbook of the SLO's first enabled burn rate alert among
+    /// `severities`, for another alert, `name`, that should be routed to the same people.
     fn inherit_alert_labels_and_runbook(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
         let (severity, alert) =
             severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
-        let mut labels = string_map(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
+        let mut labels = string_map_from_pairs(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
         labels.extend(alert.labels.clone());
         let mut annotations = alert.annotations.clone();
         annotations.retain(|name, _| name.starts_with("runbook"));
@@ -96,7 +96,7 @@ impl Slo {
         }
         annotations.extend(settings.annotations.clone());
 
-        let mut labels = string_map(&[(SEVERITY_LABEL, severity)]);
+        let mut labels = string_map_from_pairs(&[(SEVERITY_LABEL, severity)]);
         labels.extend(settings.labels.clone());
         RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
     }
@@ -124,16 +124,17 @@ impl Slo {
         Some(rule)
     }
 
-    /// Returns the no-data alerting rules: a page if all data is missing, and a ticket if only one
-    /// label group is missing, because groups such as routes also vanish on a restart.
+    /// Returns the SLO's no-data alerting rules: a paging alert if all data is missing, and only a
+    /// ticket alert if one label group is missing, because groups such as HTTP routes also vanish
+    /// when a service restarts.
     fn build_no_data_alerting_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let slo_matchers = &recorder.slo_matchers;
         let service_absent = format!("{ABSENT}{{{slo_matchers}}} == 1");
         let mut rules = vec![self.build_no_data_alerting_rule(alert, &[0, 1], recorder, service_absent)];
-        if recorder.sli_query_inputs().grouped_query.is_some() {
+        if recorder.analyzed_sli_query_inputs().grouped_query.is_some() {
             let mut rule = self.build_no_data_alerting_rule(alert, &[1], recorder, String::new());
-            // Aggregate away the labels that the alert overwrites, because groups may differ only
-            // in those.
+            // Aggregate away the labels that the alerting rule overwrites, because two SLO groups
+            // that differ only in those would produce alerts with the same labels.
             rule.expr = format!(
                 "max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})",
                 format_label_names_set_by_alert(&rule)
@@ -150,7 +151,7 @@ impl Slo {
         recorder: &Recorder<'_>,
         expr: String,
     ) -> RuleSpec {
-        let inputs = recorder.sli_query_inputs();
+        let inputs = recorder.analyzed_sli_query_inputs();
         let mut settings = alert.settings.clone();
         if let Some(mut inherited) = self.inherit_alert_labels_and_runbook(severities, &settings.name) {
             inherited.labels.extend(settings.labels);
@@ -158,7 +159,7 @@ impl Slo {
             settings = inherited;
         }
 
-        let selectors = inputs.traffic.iter().cloned().chain(inputs.bucket_selectors().flatten());
+        let selectors = inputs.traffic.iter().cloned().chain(inputs.histogram_bucket_selectors().flatten());
         let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
@@ -169,7 +170,7 @@ impl Slo {
         let rule = self.build_alerting_rule(
             &settings,
             SEVERITIES[severities[0]],
-            string_map(&[("summary", &summary)]),
+            string_map_from_pairs(&[("summary", &summary)]),
             expr,
         );
         RuleSpec { for_duration: alert.for_duration, ..rule }
@@ -186,7 +187,7 @@ impl Slo {
             format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.slo_group_labels_template());
         let expr = format!("{INVALID}{{{slo_matchers}}}");
         let rule =
-            self.build_alerting_rule(&settings, SEVERITIES[1], string_map(&[("summary", &summary)]), expr);
+            self.build_alerting_rule(&settings, SEVERITIES[1], string_map_from_pairs(&[("summary", &summary)]), expr);
         Some(RuleSpec { for_duration: INVALID_ALERT_FOR, ..rule })
     }
 }
@@ -194,14 +195,15 @@ impl Slo {
 /// Returns the annotations of a burn rate alert. `$value` is the error ratio of the short window,
 /// as in Sloth, or 0 while the alert fires without data.
 fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
-    // Templates have no arithmetic, so the error ratio is divided by the budget in a query.
+    // Alert templates have no arithmetic, so the template runs a PromQL query to divide the error
+    // ratio by the error budget.
     let divided =
         format!(r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#);
     let burn_rate =
         |unknown: &str| format!("{{{{ if gt $value 0.0 }}}}{divided}{{{{ else }}}}{unknown}{{{{ end }}}}");
 
     let headline = format!("{SERVICE} is using the error budget of {NAME} too fast");
-    string_map(&[
+    string_map_from_pairs(&[
         ("title", &format!("({severity}) {headline}")),
         (
             "summary",
@@ -220,17 +222,18 @@ fn format_label_names_set_by_alert(rule: &RuleSpec) -> String {
 /// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
 /// empties its windows.
 fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
-    // Choose the range so that the service counts as absent before the shortest burn rate window
-    // has too few samples for a rate, and as present again once that window has enough.
+    // Choose the range and offset of the check for missing samples so that a stopped service counts
+    // as absent before the shortest burn rate window has too few samples for a rate, and as present
+    // again once that window has enough.
     let range_ms = 2 * MINUTE;
     let offset_ms = MINUTE;
-    let Some(is_reporting) = recorder.sli_query_inputs().inputs_have_samples_expr(range_ms, offset_ms) else {
+    let Some(is_reporting) = recorder.analyzed_sli_query_inputs().build_slo_inputs_present_expr(range_ms, offset_ms) else {
         return;
     };
 
     let severity =
-        rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
-    let name = golang::quote(&rule.alert);
+        rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote_go_string(severity)).unwrap_or_default();
+    let name = golang::quote_go_string(&rule.alert);
     let slo_matchers = &recorder.slo_matchers;
     let firing = format!(
         r#"ALERTS{{{slo_matchers}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#
@@ -239,7 +242,7 @@ fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recor
     let added = format_label_names_set_by_alert(rule);
 
     let mut keep_firing_expr = format!("{firing} unless on () {is_reporting}");
-    if let Some(missing) = recorder.missing_label_groups_expr(range_ms, offset_ms) {
+    if let Some(missing) = recorder.expr_for_slo_label_sets_without_data(range_ms, offset_ms) {
         let ignored = recorder.slo_label_list();
         keep_firing_expr =
             format!("{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");

@@ -17,15 +17,18 @@ use super::{DAY, History};
 use crate::group::RunningGroup;
 
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-/// The initial and the maximum interval between two checks of an SLO's recent counts. Checks are
-/// frequent after a start, which may have ended an outage.
+/// The initial and the maximum interval between two checks of an SLO's recently recorded event
+/// counts. Checks are frequent at first, because an outage just before the start may have left the
+/// counts incomplete.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(900));
-/// The relative error below which the periodic check leaves recorded counts uncorrected, because
-/// each replacement costs a deletion.
+/// The relative error below which an SLO's recorded event counts are not corrected, because
+/// correcting a stored sample requires deleting it first.
 const CHECK_TOLERANCE: f64 = 1e-4;
-/// The "done" state of a backfill as written by Isobar versions that recorded no query revision.
+/// The stored value that marks an SLO backfill as done, as written by Isobar versions that did not
+/// record a revision of the SLO's queries.
 const DONE_WITHOUT_REVISION: [u8; 1] = [1];
-/// The backfill state while the history of an earlier query revision is being replaced.
+/// The stored value that marks an SLO backfill as replacing the series that were recorded before
+/// the SLO's queries were edited.
 const REPLACING: &[u8] = b"replacing";
 
 /// The cluster-backed [`Store`] that one SLO backfill, or one check of an SLO's recent counts,
@@ -64,8 +67,8 @@ impl Store for ClusterStore<'_> {
     }
 
     fn has_selective_retention(&self) -> bool {
-        // The retention of other regions is unknown, so assume that it is selective for a global
-        // SLO.
+        // A global SLO also reads other regions, whose retention rules are unknown. Assume that
+        // they keep some series longer than others.
         self.running.group.scope != crate::RuleScope::Local
             || self.running.shared.has_selective_retention.load(Ordering::Relaxed)
     }
@@ -109,10 +112,10 @@ impl<'g> ClusterStore<'g> {
 
     /// Backfills the whole SLO period unless that is already done. Returns `false` if the backfill
     /// must be repeated.
-    async fn backfill_if_needed(&self) -> Result<bool, Failure> {
+    async fn backfill_slo_if_needed(&self) -> Result<bool, Failure> {
         let history = self.history;
         let coordination = &self.running.shared.coordination;
-        let key = self.running.backfill_key();
+        let key = self.running.slo_backfill_state_key();
         let done_state = format!("{} {}", history.revision, history.period.to_duration_string()).into_bytes();
         let mut state = coordination.get(&key)?;
         if state.as_ref() == Some(&done_state) {
@@ -124,12 +127,12 @@ impl<'g> ClusterStore<'g> {
         let revision = format!("{} ", history.revision);
         let has_changed_queries = match &state {
             Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
-            _ => history.has_counts_from_other_query_revision(self, self.latest_due_eval_time()).await?,
+            _ => history.has_slo_counts_from_other_query_revision(self, self.latest_due_eval_time()).await?,
         };
         if has_changed_queries {
-            // Record that the SLO's history is being replaced. Once its event counts are replaced,
-            // only this marker shows the next node that evaluates the group that the series derived
-            // from them must be replaced too.
+            // Persist a marker that the SLO's history is being replaced. If this node stops after
+            // replacing only the event counts, the next node can tell from nothing else that the
+            // series derived from those counts must be replaced too.
             if !coordination.compare_and_set(key.clone(), state, Some(REPLACING.to_vec())).await? {
                 return Ok(false);
             }
@@ -159,7 +162,7 @@ impl<'g> ClusterStore<'g> {
         let group = &self.running.group;
         let end = group.last_error_budget_sample_time(self.latest_due_eval_time());
         let period = TimeRange { after: end - history.period.as_millis(), until: end };
-        let mut start = history.first_time_with_complete_inputs(self, period).await?;
+        let mut start = history.earliest_time_with_complete_slo_inputs(self, period).await?;
 
         tracing::info!(
             slo = history.id,
@@ -183,8 +186,8 @@ impl<'g> ClusterStore<'g> {
             );
         }
 
-        // The rule evaluations so far have seen only the counts backfilled until then, so recompute
-        // the derived series up to the present.
+        // Regular rule evaluations that ran during the backfill saw incomplete event counts, so
+        // recompute the series derived from the counts up to the present.
         let end = self.latest_due_eval_time() - group.query_offset;
         let rules = history.derived_slo_rules_to_backfill(group);
         for (position, rule) in rules.iter().enumerate() {
@@ -208,7 +211,7 @@ impl<'g> ClusterStore<'g> {
         let end = self.running.group.last_error_budget_sample_time(eval_time);
         let start = self
             .history
-            .first_time_with_complete_inputs(self, TimeRange { after: end - DAY, until: end })
+            .earliest_time_with_complete_slo_inputs(self, TimeRange { after: end - DAY, until: end })
             .await?;
         let UpdateOutcome { samples, .. } =
             self.backfill_slo_time_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
@@ -253,7 +256,7 @@ impl<'g> ClusterStore<'g> {
 }
 
 impl RunningGroup {
-    fn backfill_key(&self) -> String {
+    fn slo_backfill_state_key(&self) -> String {
         format!("slo/{:032x}", self.group.id_hash())
     }
 
@@ -268,7 +271,7 @@ impl RunningGroup {
             let outcome = if is_backfilled {
                 Box::pin(cluster.correct_last_day_slo_counts()).await
             } else {
-                Box::pin(cluster.backfill_if_needed()).await.map(|is_done| is_backfilled = is_done)
+                Box::pin(cluster.backfill_slo_if_needed()).await.map(|is_done| is_backfilled = is_done)
             };
             if let Err(error) = outcome {
                 self.shared.metrics.backfill_failures.inc();
@@ -282,10 +285,10 @@ impl RunningGroup {
 
     /// Deletes the backfill state of a removed SLO, so that it is backfilled again if it is added
     /// back.
-    pub(crate) async fn delete_backfill_state(&self) {
+    pub(crate) async fn delete_slo_backfill_state(&self) {
         let Some(history) = &self.group.slo else { return };
         let coordination = &self.shared.coordination;
-        let key = self.backfill_key();
+        let key = self.slo_backfill_state_key();
         let deleted =
             async { coordination.compare_and_set(key.clone(), coordination.get(&key)?, None).await };
         if let Err(error) = deleted.await {

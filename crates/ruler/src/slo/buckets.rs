@@ -5,9 +5,9 @@ use model::Matcher;
 use promql::ast::{BinaryOp, Selector};
 use promql::{Expr, ExprKind};
 
-use super::counting::{COUNTED_WINDOW, instant_selector_text, over_time_expr};
-use super::filters::counter_selectors;
-use super::operands::has_matcher;
+use super::counting::{COUNTED_WINDOW, instant_selector_text, build_over_time_function_call};
+use super::filters::collect_event_counter_selectors;
+use super::operands::expr_contains_label_matcher;
 
 pub(super) const NAME_LABEL: &str = "__name__";
 pub(super) const BOUND_LABEL: &str = "le";
@@ -21,37 +21,39 @@ pub(super) struct Bucket {
     pub(super) bounds: Vec<Selector>,
     /// The selector of the series that count all events of the histogram.
     count: Selector,
-    /// The selector of the `count` series whose events can be good. The events of other series,
-    /// such as failed requests, are bad whatever their latency.
+    /// The selector of the histogram's `_count` series whose events can count as good for the SLO.
+    /// The events of other series, such as failed requests, are bad whatever their latency.
     eligible: Selector,
     /// The selector of the `+Inf` buckets, which show whether a series has any buckets.
     highest: Selector,
-    /// Whether the SLO's query subtracts the bucket from `count`, so that a series that lacks the
-    /// bucket can be excluded from both operands.
+    /// Whether the SLO's query computes bad events as the histogram's `_count` minus this bucket,
+    /// so that a series that lacks the bucket can be excluded from both operands.
     is_subtracted_from_count: bool,
 }
 
 impl Bucket {
-    /// Returns the histogram buckets that `good`, the SLO's query for good events, reads.
-    /// `narrowing` are the matchers of `good` that also restrict `total`, the query for all events.
+    /// Returns the histogram buckets that `good`, the SLO's query for good events, reads. `total`
+    /// is the query for all events, and `narrowing` lists the label matchers of `good` that are
+    /// applied to `total` too.
     pub(super) fn find_buckets_in_sli_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
         let bounds: Vec<&Selector> =
-            counter_selectors(good).into_iter().filter(|counter| is_bucket_selector(counter)).collect();
+            collect_event_counter_selectors(good).into_iter().filter(|counter| is_bucket_selector(counter)).collect();
         let mut buckets: Vec<Self> = Vec::new();
         for bound in &bounds {
-            // Keep only the matchers that also restrict the query for all events, because a bucket
-            // of failed requests also proves that the histogram has this `le` bound. Also keep
-            // matchers that differ between the bucket selectors, which determine which series need
-            // which bound.
+            // Choose the matchers with which to test whether a histogram has this `le` bucket. Drop
+            // those that only select good events, because a bucket of failed requests proves its
+            // existence as well. Keep those that also restrict the query for all events, and those
+            // that differ between the bucket selectors, which determine which series need which
+            // bucket.
             let selects_series = |matcher: &Matcher| {
                 narrowing.contains(&matcher)
-                    || has_matcher(total, matcher)
+                    || expr_contains_label_matcher(total, matcher)
                     || bounds.iter().any(|other| !other.matchers.contains(matcher))
             };
             let bucket = Self::new(bound, total, selects_series);
 
             match buckets.iter_mut().find(|existing| existing.count == bucket.count) {
-                Some(existing) if contains_or_operator(good) => existing.bounds.extend(bucket.bounds),
+                Some(existing) if contains_promql_or_operator(good) => existing.bounds.extend(bucket.bounds),
                 _ => buckets.push(bucket),
             }
         }
@@ -62,7 +64,7 @@ impl Bucket {
         let shared_matchers = |count: &&Selector| {
             count.matchers.iter().filter(|matcher| bound.matchers.contains(matcher)).count()
         };
-        let counts = counter_selectors(total).into_iter().filter(|count| is_same_histogram(count, bound));
+        let counts = collect_event_counter_selectors(total).into_iter().filter(|count| is_same_histogram(count, bound));
         let count = counts.max_by_key(shared_matchers);
 
         let count_matchers = count.iter().flat_map(|count| &count.matchers);
@@ -104,42 +106,42 @@ impl Bucket {
 
     /// Returns whether the series of `selector` are excluded from the SLO's event counts while they
     /// lack this histogram bucket.
-    pub(super) fn is_required_by_selector(&self, selector: &Selector) -> bool {
+    pub(super) fn excludes_selected_series_when_missing(&self, selector: &Selector) -> bool {
         self.is_subtracted_from_count && is_same_histogram(selector, &self.count)
     }
 
-    /// Returns an expression for the series that lack the bucket in part of the window. One missing
-    /// sample is tolerated, because it may not have arrived yet.
-    pub(super) fn series_with_bucket_gaps_expr(&self, window_ms: i64) -> String {
-        let samples = |selector| over_time_expr("count_over_time", selector, window_ms, 0);
+    /// Returns a PromQL expression for the histogram series that lack this bucket in part of the
+    /// last `window_ms`. One missing sample is tolerated, because it may not have arrived yet.
+    pub(super) fn promql_for_series_with_bucket_gaps(&self, window_ms: i64) -> String {
+        let samples = |selector| build_over_time_function_call("count_over_time", selector, window_ms, 0);
         let bucket_terms: String =
             self.bounds.iter().map(|bound| format!(" or -{}", samples(bound))).collect();
         format!("sum without ({BOUND_LABEL}) ({}{bucket_terms}) > 1", samples(&self.count))
     }
 
-    /// Returns an expression for the series that lack the bucket in the window of
-    /// [`COUNTED_WINDOW`]. Even a single missing sample at either end of the window counts.
-    pub(super) fn series_lacking_bucket_expr(&self) -> String {
+    /// Returns a PromQL expression for the histogram series that lack this bucket during the last
+    /// [`COUNTED_WINDOW`]. Even a single missing sample at the start or end of that period counts.
+    pub(super) fn promql_for_series_lacking_bucket(&self) -> String {
         let lacks = |series: &dyn Fn(&Selector) -> String| {
             let selectors: Vec<String> =
                 std::iter::once(&self.count).chain(&self.bounds).map(series).collect();
             selectors.join(&format!(" unless ignoring ({BOUND_LABEL}) "))
         };
         let at_start =
-            lacks(&|selector| over_time_expr("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
+            lacks(&|selector| build_over_time_function_call("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
         let lacking = format!(
             "{} or {at_start} or {}",
             lacks(&instant_selector_text),
-            self.series_with_bucket_gaps_expr(COUNTED_WINDOW)
+            self.promql_for_series_with_bucket_gaps(COUNTED_WINDOW)
         );
-        format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket_expr())
+        format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.promql_for_series_requiring_bucket())
     }
 
-    /// Returns an expression for the series whose events cannot be classified as good or bad
-    /// without the bucket.
-    fn series_needing_bucket_expr(&self) -> String {
-        let recent = |selector| over_time_expr("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
-        let samples = |bound| format!("{} > 1", over_time_expr("count_over_time", bound, COUNTED_WINDOW, 0));
+    /// Returns a PromQL expression for the histogram series that need this bucket to classify their
+    /// events as good or bad for the SLO.
+    fn promql_for_series_requiring_bucket(&self) -> String {
+        let recent = |selector| build_over_time_function_call("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
+        let samples = |bound| format!("{} > 1", build_over_time_function_call("count_over_time", bound, COUNTED_WINDOW, 0));
         let bounds: Vec<String> = self.bounds.iter().map(samples).collect();
 
         // Relabeling may have given the buckets other labels than their `_count` series. In that
@@ -155,10 +157,10 @@ pub(super) fn is_bucket_selector(selector: &Selector) -> bool {
 }
 
 pub(super) fn is_same_histogram(left: &Selector, right: &Selector) -> bool {
-    histogram_name(left).is_some_and(|name| histogram_name(right) == Some(name))
+    classic_histogram_base_name(left).is_some_and(|name| classic_histogram_base_name(right) == Some(name))
 }
 
-fn histogram_name(selector: &Selector) -> Option<&str> {
+fn classic_histogram_base_name(selector: &Selector) -> Option<&str> {
     let name = selector.matchers.iter().find(|matcher| matcher.name() == NAME_LABEL)?.value();
     name.strip_suffix("_bucket").or_else(|| name.strip_suffix("_count"))
 }
@@ -167,7 +169,7 @@ fn is_name_or_le_matcher(matcher: &Matcher) -> bool {
     matches!(matcher.name(), NAME_LABEL | BOUND_LABEL)
 }
 
-fn contains_or_operator(expr: &Expr) -> bool {
+fn contains_promql_or_operator(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or)
-        || expr.children().into_iter().any(contains_or_operator)
+        || expr.children().into_iter().any(contains_promql_or_operator)
 }

@@ -35,11 +35,11 @@ fn parse_labels(text: &str) -> Labels {
 }
 
 /// Builds the rule group of an SLO with an objective of 99 % over a week.
-fn slo_group(sli: &Json) -> Group {
-    slo_group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
+fn build_slo_rule_group(sli: &Json) -> Group {
+    build_slo_rule_group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
 }
 
-fn slo_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
+fn build_slo_rule_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
     let slo = json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
     let file = json!({"version": "prometheus/v1", "service": "shop", "labels": {"team": "a"}, "slos": [slo]});
     let options = ParseOptions::default();
@@ -50,8 +50,8 @@ fn slo_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
         .unwrap()
 }
 
-fn events_slo_group(errors: &str, total: &str) -> Group {
-    slo_group(&json!({"events": {"error_query": errors, "total_query": total}}))
+fn build_event_based_slo_rule_group(errors: &str, total: &str) -> Group {
+    build_slo_rule_group(&json!({"events": {"error_query": errors, "total_query": total}}))
 }
 
 #[derive(Default)]
@@ -106,7 +106,7 @@ impl MemoryStore {
             grid.last_step_time(),
             QueryBudget::unlimited(),
         );
-        engine::evaluate(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
+        engine::evaluate_promql_query(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
     }
 
     fn instant_query(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
@@ -178,13 +178,13 @@ impl MemoryStore {
     /// Backfills the SLO's event and error counts up to `end`, in several ranges. Returns the
     /// number of samples written.
     fn backfill_slo_event_counts(&self, group: &Group, end: i64) -> usize {
-        self.backfill_slo_counts_in_mode(Update::EXACT_COUNTS, group, end)
+        self.backfill_slo_counts_with_update_mode(Update::EXACT_COUNTS, group, end)
     }
 
-    fn backfill_slo_counts_in_mode(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
+    fn backfill_slo_counts_with_update_mode(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
         let start = block_on(
-            history.first_time_with_complete_inputs(self, TimeRange { after: START - HOUR, until: end }),
+            history.earliest_time_with_complete_slo_inputs(self, TimeRange { after: START - HOUR, until: end }),
         )
         .unwrap();
         let length = (end - start) / MINUTE / 3 * MINUTE;
@@ -282,14 +282,14 @@ impl Random {
     }
 }
 
-/// The number of minutes with traffic in [`simulate_service`]. The service is idle afterwards, so
+/// The number of minutes with traffic in [`write_simulated_request_counters`]. The service is idle afterwards, so
 /// that every event is fully counted.
 const BUSY_MINUTES: i64 = 200;
 const ALL_MINUTES: i64 = BUSY_MINUTES + 10;
 
 /// Writes the counters of two instances with idle times, restarts and gaps of up to `max_gap`
 /// minutes. Returns their true error ratio.
-fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
+fn write_simulated_request_counters(store: &MemoryStore, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
     let mut totals = [0.0; 2];
     for instance in 0..2 {
         let series = ["200", "500"]
@@ -338,7 +338,7 @@ fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_n
 
 /// Returns the error and total queries of the same indicator, in a randomly chosen idiom that is
 /// common among Sloth users.
-fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
+fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (String, String) {
     let errors = [FAILED, ALL_MINUS_GOOD][random.random_below(2) as usize];
     let error_guards = ["Q", "Q or vector(0)", "(Q) OR on() vector(1)", "clamp_min(Q, 0)"];
     let total_guards = [
@@ -368,14 +368,14 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
 }
 
 #[test]
-fn evaluations_count_every_event_across_gaps_resets_and_guards() {
+fn slo_rules_count_every_event_despite_gaps_counter_resets_and_query_fallbacks() {
     for seed in 0..8 {
         let store = MemoryStore::default();
         let mut random = Random(seed);
         let is_native = seed % 4 == 3;
-        let true_ratio = simulate_service(&store, &mut random, 55, is_native);
-        let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events_slo_group(&errors, &total);
+        let true_ratio = write_simulated_request_counters(&store, &mut random, 55, is_native);
+        let (errors, total) = random_sli_error_and_total_queries(&mut random, is_native);
+        let group = build_event_based_slo_rule_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
         store.evaluate_slo_count_rules(&group, -20..=ALL_MINUTES);
@@ -385,12 +385,12 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
 }
 
 #[test]
-fn budget_gives_the_newest_events_their_full_weight() {
+fn error_budget_gives_the_newest_events_their_full_weight() {
     let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
         let store = MemoryStore::default();
         let mut random = Random(1);
-        let group = events_slo_group(errors, total);
+        let group = build_event_based_slo_rule_group(errors, total);
         let mut states = Vec::new();
         let mut sums = [0.0; 2];
         let mut true_ratio = None;
@@ -420,14 +420,14 @@ fn budget_gives_the_newest_events_their_full_weight() {
 }
 
 #[test]
-fn backfill_counts_every_event_regardless_of_previously_recorded_counts() {
+fn slo_backfill_counts_every_event_regardless_of_previously_recorded_counts() {
     for seed in 100..116 {
         let store = MemoryStore::default();
         let mut random = Random(seed);
         let is_native = seed % 5 == 0;
-        let true_ratio = simulate_service(&store, &mut random, 150, is_native);
-        let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events_slo_group(&errors, &total);
+        let true_ratio = write_simulated_request_counters(&store, &mut random, 150, is_native);
+        let (errors, total) = random_sli_error_and_total_queries(&mut random, is_native);
+        let group = build_event_based_slo_rule_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
         let outage = 10 + random.random_below(60);
@@ -436,11 +436,11 @@ fn backfill_counts_every_event_regardless_of_previously_recorded_counts() {
             0 => {}
             1 => store.evaluate_slo_count_rules(&group, evaluated),
             2 => store.evaluate_slo_count_rules(
-                &events_slo_group(&total.replace("requests", "requests{code='200'}"), &total),
+                &build_event_based_slo_rule_group(&total.replace("requests", "requests{code='200'}"), &total),
                 evaluated,
             ),
             _ => store.evaluate_slo_count_rules(
-                &events_slo_group(&errors.replace("sum(", "sum by (code) ("), &total),
+                &build_event_based_slo_rule_group(&errors.replace("sum(", "sum by (code) ("), &total),
                 evaluated,
             ),
         }
@@ -452,13 +452,13 @@ fn backfill_counts_every_event_regardless_of_previously_recorded_counts() {
 }
 
 #[test]
-fn query_edit_excludes_counts_with_expired_inputs_until_it_is_reverted() {
+fn slo_query_edit_excludes_old_counts_with_expired_inputs_until_the_edit_is_reverted() {
     let store = MemoryStore::default();
     for (code, per_scrape) in [("200", 89.0), ("404", 10.0), ("500", 1.0)] {
         store.scrape_counter(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
     }
-    let first = events_slo_group(ALL_MINUS_GOOD, TOTAL);
-    let corrected = events_slo_group(FAILED, TOTAL);
+    let first = build_event_based_slo_rule_group(ALL_MINUS_GOOD, TOTAL);
+    let corrected = build_event_based_slo_rule_group(FAILED, TOTAL);
     let end = START + 120 * MINUTE;
     store.backfill_slo_event_counts(&first, end);
     // Delete the query revision series, to simulate counts from an Isobar version that did not
@@ -469,7 +469,7 @@ fn query_edit_excludes_counts_with_expired_inputs_until_it_is_reverted() {
     let recorded = store.query_first_value(EVENTS, START + 30 * MINUTE);
 
     assert!(
-        block_on(corrected.slo.as_ref().unwrap().has_counts_from_other_query_revision(&store, end)).unwrap()
+        block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end)).unwrap()
     );
     store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.01, "corrected");
@@ -479,24 +479,24 @@ fn query_edit_excludes_counts_with_expired_inputs_until_it_is_reverted() {
     store.backfill_slo_event_counts(&first, end);
     store.assert_error_ratio(&first, end, 0.11, "reverted");
     assert!(
-        !block_on(first.slo.as_ref().unwrap().has_counts_from_other_query_revision(&store, end)).unwrap()
+        !block_on(first.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end)).unwrap()
     );
 }
 
 #[test]
-fn buckets_that_expired_before_their_count_are_not_an_outage() {
+fn latency_slo_sees_no_outage_when_bucket_series_expire_before_the_count_series() {
     let store = MemoryStore::default();
     store.scrape_counter("latency_count", 1_380..1_500, 100.0);
     store.scrape_counter("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+    let group = build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
 
     store.backfill_slo_event_counts(&group, START + DAY + HOUR);
     store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
 }
 
 #[test]
-fn errors_are_counted_despite_absent_operands_or_differently_formatted_le() {
+fn slo_errors_are_counted_despite_absent_operands_or_differently_formatted_le_labels() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='500'}", 0..10, 10.0);
     store.scrape_counter("latency_count{job='a'}", 0..10, 10.0);
@@ -504,14 +504,14 @@ fn errors_are_counted_despite_absent_operands_or_differently_formatted_le() {
     store.scrape_counter("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
     let slow = |bound: &str| {
         let errors = format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
-        events_slo_group(&errors, "rate(latency_count[W])")
+        build_event_based_slo_rule_group(&errors, "rate(latency_count[W])")
     };
     let raw = r#"1 - sum(rate(requests{code="200"}[W])) / sum(rate(requests[W]))"#;
 
     for (group, ratio) in [
-        (events_slo_group(ALL_MINUS_GOOD, TOTAL), 1.0),
-        (events_slo_group(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
-        (slo_group(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
+        (build_event_based_slo_rule_group(ALL_MINUS_GOOD, TOTAL), 1.0),
+        (build_event_based_slo_rule_group(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
+        (build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
         (slow("='1'"), 0.5),
         (slow("=~'1|2'"), 0.5),
         (slow("='1000000'"), 0.2),
@@ -523,7 +523,7 @@ fn errors_are_counted_despite_absent_operands_or_differently_formatted_le() {
 }
 
 #[test]
-fn filtered_out_operand_is_not_treated_as_zero() {
+fn filtered_out_operand_of_an_slo_query_is_not_treated_as_zero() {
     let store = MemoryStore::default();
     for (route, all, good) in [("api", 10.0, 8.0), ("health", 10.0, 10.0)] {
         store.scrape_counter(&format!("requests{{route='{route}'}}"), 0..10, all);
@@ -541,26 +541,27 @@ fn filtered_out_operand_is_not_treated_as_zero() {
         (&format!("{TOTAL} - (sum(rate(good[W])) > 100)"), 0.0),
         (&format!("{TOTAL} - sum(rate(good[W]) * on (route) group_left () enabled)"), 0.0),
         ("(sum(rate(good[W])) or vector(0)) + (sum(rate(good[W])) > 100 or vector(0))", 0.9),
-        // In these queries, the absent operand has no events and counts as zero.
+        // In the remaining SLO queries, an operand has no result because its counters have no
+        // events, so it counts as zero.
         (&format!("{TOTAL} - sum(rate(old[W]) or rate(new[W]))"), 1.0),
         (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
         ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
     ] {
-        assert_eq!(store.error_ratio(&events_slo_group(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(store.error_ratio(&build_event_based_slo_rule_group(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
     }
 
     let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
-    assert_eq!(store.error_ratio(&slo_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
+    assert_eq!(store.error_ratio(&build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
 }
 
 #[test]
-fn events_before_a_bucket_was_added_are_excluded_from_the_error_ratio() {
+fn latency_slo_ignores_events_from_before_its_histogram_bucket_existed() {
     let total = "sum(rate(latency_count[W]))";
     for matchers in ["le='0.3'", "le='0.3', code='200'"] {
         let store = MemoryStore::default();
         store.scrape_counter("latency_count{code='200'}", 0..120, 1_000.0);
         store.scrape_counter("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
-        let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
+        let group = build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
         let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
 
         assert_eq!(store.query_first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
@@ -579,22 +580,22 @@ fn events_before_a_bucket_was_added_are_excluded_from_the_error_ratio() {
 }
 
 #[test]
-fn a_histogram_without_successes_is_an_outage() {
+fn latency_slo_error_ratio_is_one_when_the_histogram_has_no_successful_requests() {
     let store = MemoryStore::default();
     store.scrape_counter("latency_count{code='500'}", 0..10, 10.0);
     store.scrape_counter("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
     let total = "sum(rate(latency_count[W]))";
     let group =
-        events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
+        build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
 
     assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0));
 }
 
 #[test]
-fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
+fn slo_backfill_keeps_counts_of_earlier_versions_except_those_from_query_fallbacks() {
     for total in ["clamp_min(Q, 0.001)", "Q or vector(0.001)"] {
         let store = MemoryStore::default();
-        let group = events_slo_group(FAILED, &total.replace('Q', TOTAL));
+        let group = build_event_based_slo_rule_group(FAILED, &total.replace('Q', TOTAL));
         for minute in 0..60 {
             let counts = if minute < 30 { [0.01, 0.002] } else { [0.001, 0.0] };
             for (name, count) in [EVENTS, ERRORS].into_iter().zip(counts) {
@@ -609,11 +610,11 @@ fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
 }
 
 #[test]
-fn backfill_keeps_recorded_errors_whose_input_samples_expired() {
+fn slo_backfill_keeps_recorded_errors_whose_input_samples_expired() {
     let errors = "sum(rate(failures[W]))";
     let raw = json!({"raw": {"error_ratio_query": format!("{errors} / {TOTAL} or vector(0)")}});
     let end = START + 59 * MINUTE;
-    for group in [events_slo_group(errors, TOTAL), slo_group(&raw)] {
+    for group in [build_event_based_slo_rule_group(errors, TOTAL), build_slo_rule_group(&raw)] {
         for (update, expired) in [
             (Update::EXACT_COUNTS, &["failures"][..]),
             (Update::EXACT_COUNTS, &["failures", "requests"]),
@@ -628,21 +629,21 @@ fn backfill_keeps_recorded_errors_whose_input_samples_expired() {
                 store.scrape_counter(series, 0..60, per_scrape);
             }
 
-            store.backfill_slo_counts_in_mode(update, &group, end);
+            store.backfill_slo_counts_with_update_mode(update, &group, end);
             let before = store.remaining_budget(&group, end).unwrap();
             assert!(before < -8.0, "{before}");
 
             expired.iter().for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
-            store.backfill_slo_counts_in_mode(update, &group, end);
+            store.backfill_slo_counts_with_update_mode(update, &group, end);
             store.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
         }
     }
 }
 
 #[test]
-fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
-    let slices = |errors| events_slo_group(errors, "count_over_time(vector(1)[W:1m])");
-    let raw = |ratio: &str| slo_group(&json!({"raw": {"error_ratio_query": ratio}}));
+fn slo_does_not_count_series_that_exist_only_during_failures_as_traffic() {
+    let slices = |errors| build_event_based_slo_rule_group(errors, "count_over_time(vector(1)[W:1m])");
+    let raw = |ratio: &str| build_slo_rule_group(&json!({"raw": {"error_ratio_query": ratio}}));
     let has_alert = |group: &Group| group.rules.iter().any(|rule| rule.name == "SLOMetricAbsent");
 
     for group in [
@@ -665,20 +666,21 @@ fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
     assert!(has_alert(&raw("1 - sum_over_time(up[W]) / count_over_time(up[W])")));
 }
 
-/// Returns `false` for the rules that are slow in unoptimised builds.
-fn is_rule_fast_to_evaluate(name: &str) -> bool {
+/// Returns `false` for the SLO rules that are slow to evaluate in unoptimised builds, so that tests
+/// can skip them.
+fn is_slo_rule_fast_to_evaluate(name: &str) -> bool {
     !name.ends_with("rate1w") && !name.contains("coverage")
 }
 
 #[test]
-fn page_keeps_firing_while_a_failing_service_has_no_data() {
+fn slo_burn_rate_alert_keeps_firing_while_a_failing_service_has_no_data() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='200'}", 0..10, 60.0);
     store.scrape_counter("requests{code='500'}", 0..10, 40.0);
-    let group = events_slo_group(FAILED, "sum(rate(requests[W])) or vector(1)");
+    let group = build_event_based_slo_rule_group(FAILED, "sum(rate(requests[W])) or vector(1)");
     let mut states = Vec::new();
     let mut evaluate_at = |minute: i64| {
-        store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_rule_fast_to_evaluate)
+        store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_slo_rule_fast_to_evaluate)
     };
 
     let firing = evaluate_at(9);
@@ -701,30 +703,30 @@ fn page_keeps_firing_while_a_failing_service_has_no_data() {
 }
 
 #[test]
-fn no_data_alert_never_times_out_and_names_the_selectors() {
+fn slo_no_data_alert_never_times_out_and_names_the_absent_selectors() {
     let store = MemoryStore::default();
     store.scrape_counter("requests{code='200'}", 0..10, 0.0);
-    let group = events_slo_group(FAILED, TOTAL);
+    let group = build_event_based_slo_rule_group(FAILED, TOTAL);
     let mut states = Vec::new();
 
-    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_rule_fast_to_evaluate);
+    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_slo_rule_fast_to_evaluate);
     assert!(
-        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_rule_fast_to_evaluate).is_empty(),
+        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_slo_rule_fast_to_evaluate).is_empty(),
         "an idle service fires no alert"
     );
     let absent = store.instant_query("slo:selector_absent:info", START + 9 * MINUTE);
     let selectors: Vec<_> = absent.iter().map(|sample| sample.labels.get("sloth_selector")).collect();
     assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
 
-    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_rule_fast_to_evaluate);
+    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_slo_rule_fast_to_evaluate);
     let firing =
-        store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_rule_fast_to_evaluate);
+        store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_slo_rule_fast_to_evaluate);
     let summary = firing["SLOMetricAbsent page"].get("summary");
     assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
 }
 
 #[test]
-fn impossible_ratios_and_unmatched_errors_are_flagged() {
+fn sli_is_flagged_invalid_for_impossible_ratios_or_errors_without_a_matching_total() {
     let grouped = "sum by (route) (rate(requests[W]))";
     let grouped_errors = "sum by (route) (rate(requests{code='500'}[W]))";
     for (errors, total, problem) in [
@@ -738,7 +740,7 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         let store = MemoryStore::default();
         store.scrape_counter("requests{code='500', route='a'}", 0..30, 10.0);
         store.scrape_counter("good", 0..30, 11.0);
-        let group = events_slo_group(errors, total);
+        let group = build_event_based_slo_rule_group(errors, total);
         let mut states = Vec::new();
 
         store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);

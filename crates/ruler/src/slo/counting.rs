@@ -5,7 +5,7 @@ use promql::ast::{BinaryOp, Extended, MatrixSelector, Modifiers, Selector};
 use promql::{Expr, ExprKind, ParseOptions, Span};
 
 use super::MINUTE;
-use super::indicator::parse_expr;
+use super::indicator::parse_promql_expr;
 use super::operands::OPERAND_LABEL;
 
 /// The window of the rates that are summed to compute the error budget, in ms.
@@ -24,7 +24,7 @@ pub(super) fn instant_selector_text(selector: &Selector) -> String {
 }
 
 /// Returns an expression that applies `function` to the samples of `selector` in a range.
-pub(super) fn over_time_expr(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+pub(super) fn build_over_time_function_call(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
     format!("{function}({})", range_selector_text(selector, range_ms, offset_ms, Extended::None))
 }
 
@@ -45,7 +45,7 @@ pub(super) fn build_has_samples_expr(
     offset_ms: i64,
 ) -> Option<String> {
     let present =
-        |selector| format!("group({})", over_time_expr("present_over_time", selector, range_ms, offset_ms));
+        |selector| format!("group({})", build_over_time_function_call("present_over_time", selector, range_ms, offset_ms));
     let tests: Vec<String> = selectors.iter().map(present).collect();
     (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
 }
@@ -59,7 +59,7 @@ pub(super) fn build_unextrapolated_rate_query(
     options: &ParseOptions,
 ) -> Result<String, String> {
     let mut query = query.clone();
-    rewrite_to_unextrapolated_rates(
+    rewrite_promql_rates_without_extrapolation(
         &mut query,
         CallContext { max_gap: Some(max_gap), may_be_histogram: false },
         options,
@@ -71,42 +71,42 @@ pub(super) fn build_unextrapolated_rate_query(
 /// four values of [`build_unextrapolated_rate_query`] if no further events occur. Each event
 /// contributes to five per-minute values, so the sum of the past values lacks part of the newest
 /// events.
-pub(super) fn build_not_yet_counted_events_query(
+pub(super) fn build_query_for_uncounted_slo_events(
     query: &Expr,
     options: &ParseOptions,
 ) -> Result<String, String> {
     let mut query = query.clone();
-    rewrite_to_not_yet_counted_events(&mut query, options)?;
+    rewrite_expr_to_uncounted_slo_events(&mut query, options)?;
     Ok(format!("2 * ({query}) < Inf"))
 }
 
-/// Replaces each 5-minute event count in `expr` with half of what its events will still add to the
-/// next four per-minute evaluations. Under steady traffic that half equals the count, so thresholds
-/// in the query still apply.
-fn rewrite_to_not_yet_counted_events(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
+/// Replaces each 5-minute event count in an SLO query with half of what its events will still add
+/// to the next four per-minute evaluations. The caller doubles the result. Under steady traffic the
+/// half equals the original count, so thresholds in the query still apply.
+fn rewrite_expr_to_uncounted_slo_events(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
     let parts: Option<Vec<String>> =
-        (1..COUNTED_WINDOW / MINUTE).map(|minutes| build_recent_event_count_expr(expr, minutes)).collect();
+        (1..COUNTED_WINDOW / MINUTE).map(|minutes| build_recent_slo_event_count_expr(expr, minutes)).collect();
     if let Some(parts) = parts {
-        *expr = parse_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
+        *expr = parse_promql_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
         return Ok(());
     }
 
     match &mut expr.kind {
         ExprKind::Subquery(_) => Ok(()),
         ExprKind::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Unless) => {
-            rewrite_to_not_yet_counted_events(&mut binary.lhs, options)
+            rewrite_expr_to_uncounted_slo_events(&mut binary.lhs, options)
         }
         _ => expr
             .children_mut()
             .into_iter()
-            .try_for_each(|child| rewrite_to_not_yet_counted_events(child, options)),
+            .try_for_each(|child| rewrite_expr_to_uncounted_slo_events(child, options)),
     }
 }
 
-/// Returns an expression for half of what the events of the last `minutes` contribute to `count`.
-/// Returns `None` unless `count` is `rate`, `increase`, `count_over_time` or `sum_over_time` over
-/// five minutes.
-fn build_recent_event_count_expr(count: &Expr, minutes: i64) -> Option<String> {
+/// Returns a PromQL expression for half of the part of the 5-minute event count `count` that comes
+/// from the last `minutes`. Returns `None` unless `count` is `rate`, `increase`, `count_over_time`
+/// or `sum_over_time` over five minutes.
+fn build_recent_slo_event_count_expr(count: &Expr, minutes: i64) -> Option<String> {
     let ExprKind::Call(call) = &count.kind else { return None };
     let function = call.function.name;
     let (weight, extended) = match function {
@@ -130,16 +130,16 @@ fn build_recent_event_count_expr(count: &Expr, minutes: i64) -> Option<String> {
     Some(format!(r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#))
 }
 
-/// The context of a function call in a query, as determined by the expressions that enclose it.
+/// What the enclosing expressions imply for rewriting a `rate` or `increase` call in an SLO query.
 #[derive(Clone, Copy)]
 struct CallContext {
-    /// The longest gap between two counter samples whose increase is still counted, in ms. `None`
-    /// in a subquery, whose windows differ from the rule's.
+    /// The longest gap between two counter samples whose increase the SLO still counts, in ms.
+    /// `None` inside a subquery, whose range windows differ from those of the SLO's rule.
     max_gap: Option<i64>,
     may_be_histogram: bool,
 }
 
-fn rewrite_to_unextrapolated_rates(
+fn rewrite_promql_rates_without_extrapolation(
     expr: &mut Expr,
     mut context: CallContext,
     options: &ParseOptions,
@@ -157,9 +157,9 @@ fn rewrite_to_unextrapolated_rates(
                 matrix.selector.extended = Extended::Anchored;
                 if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
                     let gap =
-                        build_increase_across_gap_expr(&matrix.selector, max_gap, context.may_be_histogram);
+                        build_counter_increase_across_gap_expr(&matrix.selector, max_gap, context.may_be_histogram);
                     let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
-                    *expr = parse_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
+                    *expr = parse_promql_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
                 }
                 return Ok(());
             }
@@ -168,13 +168,13 @@ fn rewrite_to_unextrapolated_rates(
     }
     expr.children_mut()
         .into_iter()
-        .try_for_each(|child| rewrite_to_unextrapolated_rates(child, context, options))
+        .try_for_each(|child| rewrite_promql_rates_without_extrapolation(child, context, options))
 }
 
 /// Returns an expression for a counter's increase across a gap in its samples, up to the first
 /// sample of the window. It covers series whose previous sample is too old for an `anchored` range
 /// selector.
-fn build_increase_across_gap_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
+fn build_counter_increase_across_gap_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
     let window = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::None);
     let first = format!("first_over_time({window})");
     let previous =
@@ -187,8 +187,9 @@ fn build_increase_across_gap_expr(selector: &Selector, max_gap: i64, may_be_hist
         format!("{first} - {previous} >= 0")
     };
 
-    // If `changes` is equal for the anchored and the plain range, there is no anchor sample, or it
-    // equals the first sample and adds no increase. This test works for any lookback delta, and
+    // Add the increase across the gap only if the `anchored` range has not counted it already.
+    // Equal `changes` for the anchored and the plain range mean that the anchored range found no
+    // earlier sample, or one with the same value. This test works for any lookback delta, and
     // unlike an instant selector it looks past the staleness marker of a failed scrape.
     let anchored = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
     format!("(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})")

@@ -7,7 +7,7 @@ use golang::yaml::{self, Kind, Node, Version};
 use promql::ParseOptions;
 
 use super::alerts::NO_DATA_ALERT;
-use super::indicator::{Indicator, parse_query};
+use super::indicator::{Indicator, parse_slo_query_template};
 use super::rules::{GROUP_TIMEOUT, NO_DATA_WINDOW};
 use super::{AlertSettings, MINUTE, NoDataAlert, Slo, SloPeriod, StringMap};
 use crate::TemplateText;
@@ -41,11 +41,11 @@ pub fn parse_slos(
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
 
     for document in lines.chunk_by(|_, next| !next.starts_with("---")) {
-        let mut root = yaml::parse_with_version(&document.concat(), Version::V3).map_err(|mut error| {
+        let mut root = yaml::parse_as_go_yaml_version(&document.concat(), Version::V3).map_err(|mut error| {
             error.line += lines_before;
             vec![error.to_string()]
         })?;
-        shift_line_numbers(&mut root, lines_before);
+        offset_yaml_line_numbers(&mut root, lines_before);
         slos.extend(reader.read_slo_document(&root));
         lines_before += document.len() as u64;
     }
@@ -55,14 +55,14 @@ pub fn parse_slos(
 }
 
 /// Adds `lines` to all line numbers of a document, to make them relative to the file.
-fn shift_line_numbers(node: &mut Node, lines: u64) {
+fn offset_yaml_line_numbers(node: &mut Node, lines: u64) {
     node.line += lines;
     match &mut node.kind {
-        Kind::List(items) => items.iter_mut().for_each(|item| shift_line_numbers(item, lines)),
+        Kind::List(items) => items.iter_mut().for_each(|item| offset_yaml_line_numbers(item, lines)),
         Kind::Map(pairs) => pairs
             .iter_mut()
             .flat_map(|(key, value)| [key, value])
-            .for_each(|item| shift_line_numbers(item, lines)),
+            .for_each(|item| offset_yaml_line_numbers(item, lines)),
         _ => {}
     }
 }
@@ -125,7 +125,7 @@ impl Reader<'_> {
         let spec =
             self.read_allowed_yaml_fields(spec, "the document", &["version", "service", "labels", "slos"]);
         let service = self.read_required_name_field(&spec, "service");
-        let labels = self.read_labels(&spec["labels"]);
+        let labels = self.read_and_validate_slo_labels(&spec["labels"]);
         let slos = self.decoder.list_items(&spec["slos"], "a list of SLOs");
         if slos.is_empty() {
             self.decoder.record_invalid_value(&spec["slos"], "at least one SLO is required");
@@ -148,7 +148,7 @@ impl Reader<'_> {
                 "objective must be an unquoted percentage above 0 and below 100",
             );
         }
-        labels.extend(self.read_labels(&slo["labels"]));
+        labels.extend(self.read_and_validate_slo_labels(&slo["labels"]));
         let indicator = self.read_service_level_indicator(&slo["sli"]);
 
         let alerting = self.read_allowed_yaml_fields(
@@ -198,7 +198,7 @@ impl Reader<'_> {
         })
     }
 
-    fn read_labels(&mut self, node: &Node) -> StringMap {
+    fn read_and_validate_slo_labels(&mut self, node: &Node) -> StringMap {
         let labels = self.decoder.decode_string_map(node);
         for name in labels.keys().filter(|name| name.is_empty() || name.starts_with("__")) {
             self.decoder.record_invalid_value(node, format!("invalid label name {name:?}"));
@@ -212,7 +212,7 @@ impl Reader<'_> {
             [true, false] => {
                 let events =
                     self.read_allowed_yaml_fields(&sli["events"], "events", &["error_query", "total_query"]);
-                let [errors, total] = ["error_query", "total_query"].map(|key| self.read_query(&events, key));
+                let [errors, total] = ["error_query", "total_query"].map(|key| self.read_sli_query_template(&events, key));
                 if errors == total {
                     self.decoder
                         .record_invalid_value(&sli["events"], "error_query and total_query must differ");
@@ -221,7 +221,7 @@ impl Reader<'_> {
             }
             [false, true] => {
                 let raw = self.read_allowed_yaml_fields(&sli["raw"], "raw", &["error_ratio_query"]);
-                Some(Indicator::Ratio(self.read_query(&raw, "error_ratio_query")))
+                Some(Indicator::Ratio(self.read_sli_query_template(&raw, "error_ratio_query")))
             }
             _ => {
                 self.decoder.record_invalid_value(node, "sli requires either events or raw");
@@ -230,9 +230,9 @@ impl Reader<'_> {
         }
     }
 
-    fn read_query(&mut self, fields: &Fields<'_>, key: &str) -> String {
+    fn read_sli_query_template(&mut self, fields: &Fields<'_>, key: &str) -> String {
         let template = self.decoder.decode_string(&fields[key]);
-        if let Err(error) = parse_query(&template, "5m", self.options) {
+        if let Err(error) = parse_slo_query_template(&template, "5m", self.options) {
             self.decoder.record_invalid_value(&fields[key], format!("{key}: {error}"));
         }
         template
@@ -277,13 +277,14 @@ impl Reader<'_> {
         Some(NoDataAlert { settings, window, for_duration, group_timeout })
     }
 
-    /// Reads the labels and annotations of an alert. Later `levels` override earlier ones.
+    /// Reads the labels and annotations of an SLO's alert from the YAML mappings in `levels`. Later
+    /// mappings override earlier ones.
     fn read_alert_labels_and_annotations(&mut self, name: String, levels: &[&Fields<'_>]) -> AlertSettings {
         let [labels, annotations] = ["labels", "annotations"].map(|kind| {
             let mut merged = StringMap::new();
             for node in levels.iter().map(|level| &level[kind]) {
                 let texts = if kind == "labels" {
-                    self.read_labels(node)
+                    self.read_and_validate_slo_labels(node)
                 } else {
                     self.decoder.decode_string_map(node)
                 };

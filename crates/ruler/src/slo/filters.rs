@@ -11,7 +11,7 @@ use promql::{Expr, ExprKind};
 use super::indicator::without_parentheses;
 
 /// Returns whether the aggregation returns a subset of its input series unchanged, as `topk` does.
-pub(super) fn returns_subset_of_input(aggregate: &Aggregate) -> bool {
+pub(super) fn is_series_selecting_aggregation(aggregate: &Aggregate) -> bool {
     matches!(
         aggregate.op,
         AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio
@@ -25,7 +25,7 @@ pub(super) fn contains_range_or_subquery(expr: &Expr) -> bool {
 
 /// Returns the side of a binary operation that counts events. The other side filters, scales or
 /// adds labels.
-pub(super) fn event_counting_operand(binary: &Binary) -> &Expr {
+pub(super) fn operand_that_counts_slo_events(binary: &Binary) -> &Expr {
     let rank = |side: &Expr| (!side.all_selectors().is_empty(), contains_range_or_subquery(side));
     let is_right = match binary.matching.as_ref().map(|matching| matching.cardinality) {
         Some(Cardinality::ManyToMany) => false,
@@ -36,14 +36,14 @@ pub(super) fn event_counting_operand(binary: &Binary) -> &Expr {
 }
 
 /// Returns the selectors whose events `expr` counts.
-pub(super) fn counter_selectors(expr: &Expr) -> Vec<&Selector> {
+pub(super) fn collect_event_counter_selectors(expr: &Expr) -> Vec<&Selector> {
     match &expr.kind {
         ExprKind::Selector(selector) => vec![selector],
         ExprKind::Matrix(matrix) => vec![&matrix.selector],
         ExprKind::Binary(binary) if !matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or) => {
-            counter_selectors(event_counting_operand(binary))
+            collect_event_counter_selectors(operand_that_counts_slo_events(binary))
         }
-        _ => expr.children().into_iter().flat_map(counter_selectors).collect(),
+        _ => expr.children().into_iter().flat_map(collect_event_counter_selectors).collect(),
     }
 }
 
@@ -53,13 +53,13 @@ pub(super) fn format_vector_matching(matching: &VectorMatching) -> String {
 }
 
 pub(super) fn format_label_list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
-    names.into_iter().map(|name| golang::quote(name)).collect::<Vec<_>>().join(", ")
+    names.into_iter().map(|name| golang::quote_go_string(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns a PromQL suffix, `and … unless …`, that keeps only the series of `other` for which the
-/// counters of `operand` have counted no events. `narrowing` are the matchers of `operand` that
-/// also restrict `other`.
-pub(super) fn build_no_events_promql_filter(
+/// Returns a PromQL suffix, `and … unless …`, for a binary operation in an SLO query. It keeps only
+/// those series of the side `other` for which the counters of the side `operand` have counted no
+/// events. `narrowing` are the label matchers of `operand` that also restrict `other`.
+pub(super) fn build_promql_filter_for_operand_without_events(
     operand: &Expr,
     other: &Expr,
     matching: &VectorMatching,
@@ -67,50 +67,50 @@ pub(super) fn build_no_events_promql_filter(
 ) -> Option<String> {
     let mut with_events = operand.clone();
     let replacement = CounterReplacement {
-        replaced: counter_selectors(operand),
-        substitute: counter_selectors(other).first()?,
+        replaced: collect_event_counter_selectors(operand),
+        substitute: collect_event_counter_selectors(other).first()?,
         narrowing,
     };
     replacement.replace_counters_in_expr(&mut with_events);
 
-    // If only the other operand is aggregated, apply its aggregation too, so that the labels of
-    // both sides match.
+    // If `other` is an aggregation but `operand` has none, wrap the rewritten operand in the same
+    // aggregation, so that the labels of both sides of the binary operation match.
     if let ExprKind::Aggregate(aggregate) = &without_parentheses(other).kind
-        && !has_aggregation(operand)
+        && !has_promql_aggregation(operand)
     {
         let aggregate = Aggregate { expr: with_events.clone(), ..(**aggregate).clone() };
         with_events.kind = ExprKind::Aggregate(Box::new(aggregate));
     }
 
     let mut unfiltered = operand.clone();
-    remove_filtering_operators(&mut unfiltered);
+    remove_promql_filtering_operators(&mut unfiltered);
     let matching = format_vector_matching(matching);
     Some(format!("and {matching} ({with_events}) unless {matching} ({unfiltered}) > 0"))
 }
 
-fn has_aggregation(expr: &Expr) -> bool {
+fn has_promql_aggregation(expr: &Expr) -> bool {
     match &expr.kind {
-        ExprKind::Aggregate(aggregate) if !returns_subset_of_input(aggregate) => true,
-        ExprKind::Binary(binary) => has_aggregation(event_counting_operand(binary)),
-        _ => expr.children().into_iter().any(has_aggregation),
+        ExprKind::Aggregate(aggregate) if !is_series_selecting_aggregation(aggregate) => true,
+        ExprKind::Binary(binary) => has_promql_aggregation(operand_that_counts_slo_events(binary)),
+        _ => expr.children().into_iter().any(has_promql_aggregation),
     }
 }
 
-fn remove_filtering_operators(expr: &mut Expr) {
+fn remove_promql_filtering_operators(expr: &mut Expr) {
     let filtered = match &expr.kind {
         ExprKind::Binary(binary)
             if matches!(binary.op, BinaryOp::And | BinaryOp::Unless)
                 || binary.op.is_comparison() && !binary.return_bool =>
         {
-            Some(event_counting_operand(binary))
+            Some(operand_that_counts_slo_events(binary))
         }
-        ExprKind::Aggregate(aggregate) if returns_subset_of_input(aggregate) => Some(&aggregate.expr),
+        ExprKind::Aggregate(aggregate) if is_series_selecting_aggregation(aggregate) => Some(&aggregate.expr),
         _ => None,
     };
     if let Some(filtered) = filtered {
         expr.kind = ExprKind::Paren(Box::new(filtered.clone()));
     }
-    expr.children_mut().into_iter().for_each(remove_filtering_operators);
+    expr.children_mut().into_iter().for_each(remove_promql_filtering_operators);
 }
 
 /// A rewrite that replaces the counter selectors of one operand of a binary operation with a
@@ -122,8 +122,8 @@ struct CounterReplacement<'e> {
 }
 
 impl CounterReplacement<'_> {
-    /// Replaces the counter selectors in `expr` with the other operand's selector, `substitute`.
-    /// Returns whether any were replaced.
+    /// Replaces the counter selectors in the PromQL expression `expr` with the selector
+    /// `self.substitute`. Returns whether any were replaced.
     fn replace_counters_in_expr(&self, expr: &mut Expr) -> bool {
         match &mut expr.kind {
             ExprKind::Selector(selector) => self.replace_counter_selector(selector),
@@ -160,8 +160,8 @@ impl CounterReplacement<'_> {
             }
             has_counter = true;
 
-            // The counter taken from the other operand can have several series where the vector
-            // matching allows only one, so sum them.
+            // The substituted counter selector can yield several series on a side where the PromQL
+            // vector matching allows only one, so sum them.
             if let Some(matching) = &binary.matching
                 && ![many, Cardinality::ManyToMany].contains(&matching.cardinality)
             {

@@ -8,48 +8,48 @@ use promql::ast::{Binary, BinaryOp, Call, Cardinality, Selector, VectorMatching}
 use promql::{Expr, ExprKind, ValueType};
 
 use super::filters::{
-    contains_range_or_subquery, event_counting_operand, format_label_list, format_vector_matching,
-    returns_subset_of_input,
+    contains_range_or_subquery, operand_that_counts_slo_events, format_label_list, format_vector_matching,
+    is_series_selecting_aggregation,
 };
 
 /// A callback that maps a selector of an SLO query to a PromQL expression for its relevant series,
 /// or to `None` if there can be no such series.
 pub(super) type SeriesExprFn<'f> = &'f dyn Fn(&Selector) -> Option<String>;
 
-/// Returns whether the result of `query` can have labels.
-pub(super) fn result_can_have_labels(query: &Expr) -> bool {
+/// Returns whether the series that the PromQL expression `query` returns can have labels.
+pub(super) fn can_query_result_have_labels(query: &Expr) -> bool {
     match &query.kind {
         ExprKind::Selector(_) | ExprKind::Matrix(_) => true,
         ExprKind::Call(call) if is_label_setting_function_call(call) => true,
         ExprKind::Aggregate(aggregate)
-            if !aggregate.without && aggregate.grouping.is_empty() && !returns_subset_of_input(aggregate) =>
+            if !aggregate.without && aggregate.grouping.is_empty() && !is_series_selecting_aggregation(aggregate) =>
         {
             false
         }
         _ => {
             query.value_type() != ValueType::Scalar
-                && query.children().into_iter().any(result_can_have_labels)
+                && query.children().into_iter().any(can_query_result_have_labels)
         }
     }
 }
 
 /// Returns a PromQL expression with one element for each output label set of `query` to which one
 /// of `series` contributes. Only the labels of the elements matter, not their values.
-pub(super) fn output_label_sets_expr(query: &Expr, series: SeriesExprFn<'_>) -> Option<String> {
+pub(super) fn build_promql_for_result_label_sets(query: &Expr, series: SeriesExprFn<'_>) -> Option<String> {
     match &query.kind {
         _ if query.value_type() == ValueType::Scalar => None,
         ExprKind::Selector(selector) => series(selector),
         ExprKind::Matrix(matrix) => series(&matrix.selector),
-        ExprKind::Aggregate(aggregate) if !returns_subset_of_input(aggregate) => {
+        ExprKind::Aggregate(aggregate) if !is_series_selecting_aggregation(aggregate) => {
             Some(format_promql_group_aggregation(
-                &output_label_sets_expr(&aggregate.expr, series)?,
+                &build_promql_for_result_label_sets(&aggregate.expr, series)?,
                 !aggregate.without,
                 &aggregate.grouping,
             ))
         }
-        ExprKind::Call(call) => output_label_sets_expr_for_call(call, series),
-        ExprKind::Binary(binary) => output_label_sets_expr_for_binary_op(binary, series),
-        _ => output_label_sets_expr(query.children().first()?, series),
+        ExprKind::Call(call) => build_promql_for_function_call_label_sets(call, series),
+        ExprKind::Binary(binary) => build_promql_for_binary_op_label_sets(binary, series),
+        _ => build_promql_for_result_label_sets(query.children().first()?, series),
     }
 }
 
@@ -65,8 +65,8 @@ fn format_promql_group_aggregation(groups: &str, keeps_labels: bool, labels: &[S
     )
 }
 
-fn output_label_sets_expr_for_call(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
-    let groups = call.args.iter().find_map(|argument| output_label_sets_expr(argument, series))?;
+fn build_promql_for_function_call_label_sets(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
+    let groups = call.args.iter().find_map(|argument| build_promql_for_result_label_sets(argument, series))?;
     match call.function.name {
         name if is_label_setting_function_call(call) => {
             let other_args: String =
@@ -79,14 +79,14 @@ fn output_label_sets_expr_for_call(call: &Call, series: SeriesExprFn<'_>) -> Opt
     }
 }
 
-fn output_label_sets_expr_for_binary_op(binary: &Binary, series: SeriesExprFn<'_>) -> Option<String> {
+fn build_promql_for_binary_op_label_sets(binary: &Binary, series: SeriesExprFn<'_>) -> Option<String> {
     let Binary { lhs, rhs, .. } = binary;
     let Some(matching) = &binary.matching else {
-        return output_label_sets_expr(event_counting_operand(binary), series);
+        return build_promql_for_result_label_sets(operand_that_counts_slo_events(binary), series);
     };
     let sides = match (binary.op, matching.cardinality) {
-        (_, Cardinality::ManyToOne) => return output_label_sets_expr_for_join(lhs, rhs, matching, series),
-        (_, Cardinality::OneToMany) => return output_label_sets_expr_for_join(rhs, lhs, matching, series),
+        (_, Cardinality::ManyToOne) => return build_promql_for_join_label_sets(lhs, rhs, matching, series),
+        (_, Cardinality::OneToMany) => return build_promql_for_join_label_sets(rhs, lhs, matching, series),
         (BinaryOp::Add | BinaryOp::Or, _)
             if contains_range_or_subquery(lhs) == contains_range_or_subquery(rhs) =>
         {
@@ -95,11 +95,11 @@ fn output_label_sets_expr_for_binary_op(binary: &Binary, series: SeriesExprFn<'_
         // Take the output label sets of an SLO's error ratio from its divisor: the error series may
         // not exist, but the total does.
         (BinaryOp::Div, _) if contains_range_or_subquery(rhs) && !rhs.all_selectors().is_empty() => vec![rhs],
-        _ => vec![event_counting_operand(binary)],
+        _ => vec![operand_that_counts_slo_events(binary)],
     };
 
     let groups: Vec<String> =
-        sides.into_iter().filter_map(|side| output_label_sets_expr(side, series)).collect();
+        sides.into_iter().filter_map(|side| build_promql_for_result_label_sets(side, series)).collect();
     let groups = (!groups.is_empty()).then(|| format!("({})", groups.join(" or ")))?;
     Some(if binary.op.is_set_operator() {
         groups
@@ -108,19 +108,19 @@ fn output_label_sets_expr_for_binary_op(binary: &Binary, series: SeriesExprFn<'_
     })
 }
 
-fn output_label_sets_expr_for_join(
+fn build_promql_for_join_label_sets(
     many: &Expr,
     one: &Expr,
     matching: &VectorMatching,
     series: SeriesExprFn<'_>,
 ) -> Option<String> {
-    let groups = output_label_sets_expr(many, series)?;
+    let groups = build_promql_for_result_label_sets(many, series)?;
     if contains_range_or_subquery(many) && matching.include.is_empty() {
         return Some(groups);
     }
 
     let included = format_label_list(&matching.include);
     let one =
-        if contains_range_or_subquery(many) { one.to_string() } else { output_label_sets_expr(one, series)? };
+        if contains_range_or_subquery(many) { one.to_string() } else { build_promql_for_result_label_sets(one, series)? };
     Some(format!("({groups} * {} group_left ({included}) ({one}))", format_vector_matching(matching)))
 }

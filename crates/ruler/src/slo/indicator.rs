@@ -3,17 +3,17 @@
 
 use std::sync::LazyLock;
 
-use model::number::{format_float, format_float_g};
+use model::number::{format_float, format_float_in_go_g_format};
 use model::{MatchOp, Matcher};
 use promql::ast::{AggregateOp, Binary, BinaryOp, Selector};
 use promql::{Expr, ExprKind, ParseOptions, ValueType};
 use regex::Regex;
 
 use super::counting::COUNTED_WINDOW;
-use super::filters::counter_selectors;
-use super::groups::result_can_have_labels;
+use super::filters::collect_event_counter_selectors;
+use super::groups::can_query_result_have_labels;
 use super::inputs::{Inputs, service_liveness_selectors};
-use super::operands::{fill_absent_operands, is_sum_of_counts, may_filter_out_series};
+use super::operands::{default_absent_sli_operands_to_zero, is_sum_or_difference_of_event_counts, may_filter_out_series};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
@@ -22,7 +22,8 @@ static WINDOW: LazyLock<Regex> =
 /// The key in an SLO file of the query that counts all events.
 pub(super) const TOTAL_QUERY: &str = "total_query";
 
-/// The queries of an SLO, as templates or as expressions.
+/// The PromQL queries of an SLO (errors and total, or an error ratio), as template strings or as
+/// parsed expressions.
 #[derive(Clone, Debug)]
 pub(super) enum Indicator<Q> {
     Events { errors: Q, total: Q },
@@ -40,16 +41,19 @@ pub(super) struct QueryAnalysis {
     pub(super) selectors: Vec<(&'static str, Selector)>,
     /// The counter selectors of the error query or the ratio query.
     pub(super) error_counters: Vec<Selector>,
-    /// The selectors of good events, whose absence counts as errors.
+    /// The selectors of an SLO's good events, which are subtracted from the total, so that their
+    /// absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
-    /// For each filtered operand that counts an SLO's good events, an expression that is 1 if the
-    /// SLO's total query has events but the operand's counters have no series.
+    /// PromQL expressions that detect missing good-event counters: for each filtered operand that
+    /// counts an SLO's good events, one that is 1 if the SLO's total query has events but the
+    /// operand's counters have no series.
     pub(super) absent_subtrahends: Vec<String>,
     pub(super) inputs: Inputs,
-    /// Whether a filter can remove the total while errors remain, for example below a minimum of
-    /// traffic.
+    /// Whether a filter in the SLO's query for all events can make its result empty while the error
+    /// query still has one, for example below a minimum of traffic.
     pub(super) is_total_filtered: bool,
-    /// Whether a filter in any query can remove the error ratio, for example during maintenance.
+    /// Whether a filter in any query of the SLO can leave its error ratio without a value, for
+    /// example during maintenance.
     pub(super) is_ratio_filtered: bool,
 }
 
@@ -62,12 +66,13 @@ pub(super) struct Guard {
     pub(super) value: f64,
 }
 
-/// Parses a query template of an indicator for one window, without rewriting it.
-pub(super) fn parse_query(template: &str, window: &str, options: &ParseOptions) -> Result<Expr, String> {
+/// Parses an SLO's query template with `window` in place of `{{.window}}`, without any other
+/// rewriting.
+pub(super) fn parse_slo_query_template(template: &str, window: &str, options: &ParseOptions) -> Result<Expr, String> {
     if !WINDOW.is_match(template) {
         return Err("the query must contain {{.window}}".into());
     }
-    let expr = parse_expr(&WINDOW.replace_all(template, window), options)?;
+    let expr = parse_promql_expr(&WINDOW.replace_all(template, window), options)?;
     if expr.value_type() == ValueType::Vector {
         Ok(expr)
     } else {
@@ -75,7 +80,7 @@ pub(super) fn parse_query(template: &str, window: &str, options: &ParseOptions) 
     }
 }
 
-pub(super) fn parse_expr(text: &str, options: &ParseOptions) -> Result<Expr, String> {
+pub(super) fn parse_promql_expr(text: &str, options: &ParseOptions) -> Result<Expr, String> {
     promql::parse(text, options).map_err(|error| error.to_string())
 }
 
@@ -104,7 +109,7 @@ impl Indicator<String> {
         window: &str,
         options: &ParseOptions,
     ) -> Result<(Indicator<Expr>, QueryAnalysis), String> {
-        let parse = |template: &str| parse_query(template, window, options);
+        let parse = |template: &str| parse_slo_query_template(template, window, options);
         let original = match self {
             Self::Events { errors, total } => {
                 Indicator::Events { errors: parse(errors)?, total: parse(total)? }
@@ -119,17 +124,17 @@ impl Indicator<String> {
             // Keep a fallback such as `or vector(0)` in a ratio query: it decides how an idle
             // window counts, which is the author's choice.
             if role != Role::Ratio {
-                remove_query_fallbacks(query, role, &mut analysis.inventing_guards);
+                remove_default_value_fallbacks_from_slo_query(query, role, &mut analysis.inventing_guards);
             }
         }
         analysis.record_slo_query_selectors(&original, &indicator);
 
         for (_, query) in indicator.slo_queries_with_roles_mut() {
-            fill_absent_operands(query, options, &mut analysis)?;
+            default_absent_sli_operands_to_zero(query, options, &mut analysis)?;
         }
         if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
             for (_, query) in indicator.slo_queries_with_roles_mut() {
-                analysis.inputs.skip_series_without_buckets(query, options)?;
+                analysis.inputs.exclude_series_lacking_histogram_buckets(query, options)?;
             }
         }
         Ok((indicator, analysis))
@@ -141,7 +146,7 @@ impl QueryAnalysis {
     fn record_slo_query_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
         for (key, query) in unguarded.queries_with_slo_file_keys() {
             self.selectors.extend(
-                distinct_selectors(query.all_selectors()).into_iter().map(|selector| (key, selector)),
+                deduplicate_selectors(query.all_selectors()).into_iter().map(|selector| (key, selector)),
             );
         }
 
@@ -153,15 +158,15 @@ impl QueryAnalysis {
             Indicator::Ratio(ratio) => (ratio, ratio),
         };
         self.is_ratio_filtered = may_filter_out_series(errors) || may_filter_out_series(total);
-        self.error_counters = counter_selectors(errors).into_iter().cloned().collect();
+        self.error_counters = collect_event_counter_selectors(errors).into_iter().cloned().collect();
         self.inputs.traffic = service_liveness_selectors(original, unguarded);
         self.inputs.grouped_query =
-            (!self.inputs.traffic.is_empty() && result_can_have_labels(total)).then(|| total.clone());
+            (!self.inputs.traffic.is_empty() && can_query_result_have_labels(total)).then(|| total.clone());
     }
 }
 
 /// Returns the selectors without duplicates, in their original order.
-pub(super) fn distinct_selectors(selectors: Vec<(&Selector, Option<i64>)>) -> Vec<Selector> {
+pub(super) fn deduplicate_selectors(selectors: Vec<(&Selector, Option<i64>)>) -> Vec<Selector> {
     let mut unique: Vec<Selector> = Vec::new();
     for (selector, _) in selectors {
         if !unique.iter().any(|existing| existing.matchers == selector.matchers) {
@@ -185,10 +190,10 @@ pub(super) fn without_parentheses(expr: &Expr) -> &Expr {
     }
 }
 
-pub(super) fn constant_value(expr: &Expr) -> Option<f64> {
+pub(super) fn promql_constant_value(expr: &Expr) -> Option<f64> {
     match &without_parentheses(expr).kind {
         ExprKind::Number { value, .. } => Some(*value),
-        ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(constant_value),
+        ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(promql_constant_value),
         _ => None,
     }
 }
@@ -222,7 +227,7 @@ fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
     let original_count = spellings.len();
     for bound in bounds.into_iter().filter(|bound| bound.is_finite()) {
         let with_point = (bound.fract() == 0.0).then(|| format!("{}.0", format_float(bound)));
-        for spelling in [format_float(bound), format_float_g(bound)].into_iter().chain(with_point) {
+        for spelling in [format_float(bound), format_float_in_go_g_format(bound)].into_iter().chain(with_point) {
             if !spellings.contains(&spelling) {
                 spellings.push(spelling);
             }
@@ -236,9 +241,10 @@ fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
     Matcher::new(matcher.name(), MatchOp::Regex, alternatives.join("|")).ok()
 }
 
-/// Removes guards, the fallbacks such as `or vector(1)` that protect a query against an empty
-/// result or a division by zero. The generated rules handle both cases themselves.
-fn remove_query_fallbacks(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+/// Removes from an SLO's query the fallbacks, such as `or vector(1)`, that protect it against an
+/// empty result or a division by zero. The rules generated for the SLO handle both cases
+/// themselves.
+fn remove_default_value_fallbacks_from_slo_query(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     while let Some((guarded, guard)) = split_off_outermost_fallback(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
@@ -260,7 +266,7 @@ fn remove_query_fallbacks(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard
         _ => false,
     };
     if adds_up_operands {
-        expr.children_mut().into_iter().for_each(|child| remove_query_fallbacks(child, role, inventing));
+        expr.children_mut().into_iter().for_each(|child| remove_default_value_fallbacks_from_slo_query(child, role, inventing));
     }
 }
 
@@ -272,34 +278,34 @@ fn remove_fallbacks_from_sum_operands(expr: &mut Expr, role: Role, inventing: &m
     unguarded
         .children_mut()
         .into_iter()
-        .for_each(|operand| remove_query_fallbacks(operand, role, &mut removed));
-    if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_of_counts(binary)) {
+        .for_each(|operand| remove_default_value_fallbacks_from_slo_query(operand, role, &mut removed));
+    if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_or_difference_of_event_counts(binary)) {
         *expr = unguarded;
         inventing.extend(removed);
     }
 }
 
-/// Splits off the outermost operation if it is a guard such as `or vector(1)`. Returns the guarded
-/// expression, and also the guard if its value would count as events.
+/// If the outermost operation of an SLO's query is a fallback such as `or vector(1)`, returns the
+/// expression without it, and also the fallback if its value would count as events.
 fn split_off_outermost_fallback(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
     let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
-            let minimum = call.args.get(1).and_then(constant_value).filter(|minimum| *minimum > 0.0)?;
+            let minimum = call.args.get(1).and_then(promql_constant_value).filter(|minimum| *minimum > 0.0)?;
             (call.args.first()?, inventing(format!("clamp_min(…, {minimum})"), Some(minimum)))
         }
         ExprKind::Binary(binary) if !binary.return_bool => {
             let Binary { lhs, rhs, .. } = &**binary;
             match binary.op {
                 BinaryOp::Or if is_always_zero(rhs) => (lhs, None),
-                BinaryOp::Or if is_fallback_expr(rhs) => {
-                    (lhs, inventing(format!("or {rhs}"), constant_value(rhs)))
+                BinaryOp::Or if is_absent_call_or_selector_free_expr(rhs) => {
+                    (lhs, inventing(format!("or {rhs}"), promql_constant_value(rhs)))
                 }
-                BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && constant_value(rhs) == Some(0.0) => {
+                BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && promql_constant_value(rhs) == Some(0.0) => {
                     (lhs, None)
                 }
-                BinaryOp::Add if role == Role::Total && constant_value(rhs).is_some() => {
-                    (lhs, inventing(format!("+ {rhs}"), constant_value(rhs)))
+                BinaryOp::Add if role == Role::Total && promql_constant_value(rhs).is_some() => {
+                    (lhs, inventing(format!("+ {rhs}"), promql_constant_value(rhs)))
                 }
                 _ => return None,
             }
@@ -322,11 +328,11 @@ fn is_always_zero(expr: &Expr) -> bool {
         ExprKind::Binary(binary) if binary.op == BinaryOp::Mul => {
             is_always_zero(&binary.lhs) || is_always_zero(&binary.rhs)
         }
-        _ => constant_value(expr) == Some(0.0),
+        _ => promql_constant_value(expr) == Some(0.0),
     }
 }
 
-fn is_fallback_expr(expr: &Expr) -> bool {
+fn is_absent_call_or_selector_free_expr(expr: &Expr) -> bool {
     let is_absent_call = matches!(&without_parentheses(expr).kind, ExprKind::Call(call) if call.function.name.starts_with("absent"));
     is_absent_call || expr.all_selectors().is_empty()
 }

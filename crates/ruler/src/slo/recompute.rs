@@ -14,7 +14,7 @@ use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
 use super::counting::{COUNTED_WINDOW, build_has_samples_expr, build_unextrapolated_rate_query};
-use super::expiry::{first_sample_day_if_traffic_is_older, steps_with_lost_series};
+use super::expiry::{first_sample_day_if_slo_traffic_began_earlier, find_slo_steps_with_missing_series};
 use super::indicator::Indicator;
 use super::rules::{
     ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
@@ -26,17 +26,17 @@ use crate::{Group, Rule, RuleScope};
 /// The longest gap between two samples of a counter whose increase is still counted, in ms. The
 /// alerts read equally far back.
 const MAX_GAP: i64 = 3 * DAY;
-/// How long an input sample affects an SLO's event and error counts, in ms: one window plus the
-/// lookback of the last recorded sample.
+/// How long an input sample affects an SLO's event and error counts, in ms: the 5-minute rate
+/// window, plus the lookback delta for which the last recorded count stays visible.
 pub(super) const SAMPLE_REACH: i64 = 10 * MINUTE;
 /// The relative difference between recomputed and recorded values that is attributed to
 /// floating-point rounding.
 const ROUNDING_TOLERANCE: f64 = 1e-9;
-/// The fraction by which recomputed counts may be below the recorded ones without any lost sample,
-/// because they are evaluated at other seconds of the minute.
+/// The fraction by which an SLO's recomputed event counts may be below the recorded ones although
+/// no input sample was lost, because the two are evaluated at different seconds of the minute.
 const RECOUNT_TOLERANCE: f64 = 1e-3;
-/// The revision number of an SLO's queries that excludes the counts recorded with it from every
-/// error budget.
+/// The placeholder revision for recorded SLO counts that belong to no revision of the SLO's
+/// queries. Such counts are excluded from every error budget.
 const NO_REVISION: f64 = 0.0;
 
 /// The storage interface through which a backfill queries and writes the series of the SLO's
@@ -49,7 +49,7 @@ pub(super) trait Store: Sync {
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>>;
 
-    /// Runs a range query on this cluster only, because `write` cannot change other regions.
+    /// Runs a range query on this cluster only, because a backfill cannot write to other regions.
     fn query_local_cluster<'a>(
         &'a self,
         expr: &'a str,
@@ -84,8 +84,9 @@ pub(super) enum Update<'r> {
     /// unchanged if it deviates from the recomputed one by less than the fraction `tolerance` of
     /// its sum.
     Counts { tolerance: f64 },
-    /// Updates the SLO's event and error counts that are older than a day. The periodic check no
-    /// longer corrects them, so a lower recomputed count means that input samples were lost.
+    /// Updates the SLO's event and error counts that are older than a day. These counts are
+    /// considered final, so a recomputed count below the recorded one means that input samples were
+    /// lost.
     OldCounts,
     /// Writes the series of a rule only at steps that have no recorded value.
     Fill(&'r Rule),
@@ -107,8 +108,8 @@ impl Update<'_> {
 pub(super) struct UpdateOutcome {
     pub(super) has_inputs: bool,
     pub(super) samples: usize,
-    /// The time up to which the error samples that an earlier revision of the SLO's queries counted
-    /// have since been lost. Older counts must not be recomputed.
+    /// The latest time at which an earlier version of the SLO's queries counted errors whose input
+    /// samples are no longer stored. Counts before that time must not be recomputed.
     pub(super) errors_lost_until: Option<i64>,
 }
 
@@ -120,7 +121,7 @@ impl UpdateOutcome {
     }
 }
 
-/// The values of series at the steps of a grid.
+/// For each series, its value at each step of a range query.
 type Columns = BTreeMap<Labels, Vec<Option<f64>>>;
 
 /// The recomputed counts of an SLO together with the recorded counts, for comparison.
@@ -141,11 +142,11 @@ pub(crate) struct History {
     pub(super) id: String,
     pub(super) period: SloPeriod,
     pub(super) revision: u64,
-    /// The event rates that fallbacks such as `or vector(1)` produced without traffic, in Isobar
-    /// versions that recorded no query revision.
+    /// The constants that fallbacks in the SLO's query, such as `or vector(1)`, yield without
+    /// traffic. Earlier Isobar versions recorded them as event rates.
     guard_values: Vec<f64>,
-    /// The matchers for the SLO's series in its scope. `local_matchers` selects them in this
-    /// cluster only.
+    /// The label matchers for the SLO's recorded series: in all regions for a global SLO.
+    /// `local_matchers` selects them in this cluster only.
     matchers: String,
     local_matchers: String,
     /// The name and expression of each metric that is summed to compute the error budget.
@@ -153,8 +154,8 @@ pub(crate) struct History {
     is_ratio: bool,
     /// An expression that has a value at the times for which the SLO's input samples are stored.
     inputs_present_expr: Option<String>,
-    /// An expression that has a value at the times at which every selector of the SLO has samples
-    /// from before the counted range window.
+    /// A PromQL expression that has a value whenever every selector of the SLO has samples from
+    /// before the 5-minute rate window.
     all_inputs_present_expr: Option<String>,
     /// An expression that has a value at the times at which an error counter has samples.
     errors_present_expr: Option<String>,
@@ -175,7 +176,7 @@ impl History {
         };
 
         for (_, expr) in &mut counts {
-            *expr = findings.inputs.wrap_with_bucket_presence_check(std::mem::take(expr), COUNTED_WINDOW);
+            *expr = findings.inputs.wrap_expr_with_histogram_bucket_check(std::mem::take(expr), COUNTED_WINDOW);
         }
 
         let presences: Vec<String> = findings
@@ -196,7 +197,7 @@ impl History {
             local_matchers: format!("{SLO_ID_LABEL}={:?}, {SCOPE_LABEL}={scope_value:?}", slo.id()),
             counts,
             is_ratio: matches!(indicator, Indicator::Ratio(_)),
-            inputs_present_expr: findings.inputs.inputs_have_samples_expr(SAMPLE_REACH, 0),
+            inputs_present_expr: findings.inputs.build_slo_inputs_present_expr(SAMPLE_REACH, 0),
             all_inputs_present_expr: (!presences.is_empty()).then(|| presences.join(" and ")),
             traffic: findings.inputs.traffic.into_iter().map(|selector| selector.matchers).collect(),
             errors_present_expr: build_has_samples_expr(&findings.error_counters, COUNTED_WINDOW, 0),
@@ -224,7 +225,7 @@ impl History {
 
     /// Returns whether part of the SLO period that ends at `end` was recorded by another revision
     /// of the queries.
-    pub(super) async fn has_counts_from_other_query_revision(
+    pub(super) async fn has_slo_counts_from_other_query_revision(
         &self,
         store: &dyn Store,
         end: i64,
@@ -235,23 +236,24 @@ impl History {
         Ok(!store.query_local_cluster(&expr, StepGrid::for_range_query(end, end, MINUTE)).await?.is_empty())
     }
 
-    /// Returns the earliest time in `range` from which the SLO's inputs are complete. Good events
-    /// that expire before the total would look like an outage, and errors that expire before the
-    /// total would hide one.
-    pub(super) async fn first_time_with_complete_inputs(
+    /// Returns the earliest time in `range` from which all input series of the SLO are still
+    /// stored. If the series of good events expire before those of all events, that would look like
+    /// an outage; if the error series do, that would hide one.
+    pub(super) async fn earliest_time_with_complete_slo_inputs(
         &self,
         store: &dyn Store,
         range: TimeRange,
     ) -> Result<i64, Failure> {
         let mut first_day =
-            first_sample_day_if_traffic_is_older(store, &self.subtrahends, &self.traffic, range).await?;
+            first_sample_day_if_slo_traffic_began_earlier(store, &self.subtrahends, &self.traffic, range).await?;
 
-        // If the error samples begin right at midnight, older ones have probably expired. An error
-        // counter can also start with the first error, but rarely at exactly that time.
+        // If the samples of the SLO's error counter begin right at midnight, where retention cuts
+        // off, older ones have probably expired. The counter can also start with the first error,
+        // but rarely at exactly that time.
         if store.has_selective_retention()
             && let Some(has_errors) = &self.errors_present_expr
             && let Some(day) =
-                first_sample_day_if_traffic_is_older(store, &self.errors, &self.traffic, range).await?
+                first_sample_day_if_slo_traffic_began_earlier(store, &self.errors, &self.traffic, range).await?
         {
             let time = day + COUNTED_WINDOW;
             if !store
@@ -265,8 +267,8 @@ impl History {
         Ok(first_day.map_or(range.after, |day| day + SAMPLE_REACH))
     }
 
-    /// Backfills the series selected by `update` at the steps of `grid`. The last step must be the
-    /// present or already up to date, so callers proceed from new to old.
+    /// Backfills the SLO series selected by `update` at the evaluation times of `grid`. The last of
+    /// these times must be the present or already backfilled, so callers proceed from new to old.
     pub(super) async fn backfill_slo_series(
         &self,
         store: &dyn Store,
@@ -280,14 +282,14 @@ impl History {
             }
             Update::Fill(rule) | Update::Replace(rule) => {
                 let mut computed =
-                    compute_rule_series(store, rule, &self.derived_rule_backfill_expr(rule), grid).await?;
+                    evaluate_recording_rule_over_range(store, rule, &self.backfill_expr_for_derived_slo_rule(rule), grid).await?;
                 let stored = self.read_recorded_series(store, &rule.name, grid).await?;
-                let is_known = has_value_at_each_step(&computed, grid);
+                let is_known = mask_of_query_steps_with_values(&computed, grid);
                 let change = if matches!(update, Update::Fill(_)) {
-                    plan_missing_sample_writes(&computed, &has_value_at_each_step(&stored, grid), grid)
+                    plan_backfill_of_missing_samples(&computed, &mask_of_query_steps_with_values(&stored, grid), grid)
                 } else {
-                    keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
-                    plan_stored_sample_corrections(&computed, &stored, grid, ROUNDING_TOLERANCE)
+                    fill_uncomputed_query_steps_from_stored_series(&mut computed, &stored, &is_known);
+                    plan_backfill_of_differing_samples(&computed, &stored, grid, ROUNDING_TOLERANCE)
                 };
                 (UpdateOutcome { has_inputs: is_known.contains(&true), ..UpdateOutcome::default() }, change)
             }
@@ -302,7 +304,7 @@ impl History {
 
     /// Returns the expression of `rule`, restricted so that constants and fallbacks such as
     /// `or vector(0)` produce no values before the SLO has input data.
-    fn derived_rule_backfill_expr(&self, rule: &Rule) -> String {
+    fn backfill_expr_for_derived_slo_rule(&self, rule: &Rule) -> String {
         let reads_inputs =
             rule.name.strip_prefix(RATIO).is_some_and(|window| SHORT_WINDOWS.contains(&window));
         match &self.inputs_present_expr {
@@ -337,25 +339,25 @@ impl History {
         let revision_rule = find_rule(REVISION)?;
         let mut computed = match &self.inputs_present_expr {
             Some(expr) => {
-                compute_rule_series(store, revision_rule, &format!("{} * {expr}", self.revision), grid)
+                evaluate_recording_rule_over_range(store, revision_rule, &format!("{} * {expr}", self.revision), grid)
                     .await?
             }
             None => Columns::new(),
         };
-        let mut is_known = has_value_at_each_step(&computed, grid);
+        let mut is_known = mask_of_query_steps_with_values(&computed, grid);
         let has_inputs = is_known.contains(&true);
 
         let mut stored = Columns::new();
         for (name, expr) in &self.counts {
             stored.extend(self.read_recorded_series(store, name, grid).await?);
             if has_inputs {
-                computed.extend(compute_rule_series(store, find_rule(name)?, expr, grid).await?);
+                computed.extend(evaluate_recording_rule_over_range(store, find_rule(name)?, expr, grid).await?);
             }
         }
 
-        let has_counts = has_value_at_each_step(&stored, grid);
+        let has_counts = mask_of_query_steps_with_values(&stored, grid);
         let revisions = self.read_recorded_series(store, REVISION, grid).await?;
-        let has_revision = has_value_at_each_step(&revisions, grid);
+        let has_revision = mask_of_query_steps_with_values(&revisions, grid);
         let is_same_revision = |step: usize| {
             revisions
                 .values()
@@ -375,30 +377,31 @@ impl History {
                 steps: recounted,
                 grid,
             };
-            let lost = self.steps_with_lost_samples(store, update, recount, &series_counts).await?;
+            let lost = self.find_steps_with_lost_slo_input_samples(store, update, recount, &series_counts).await?;
             lost.iter().for_each(|step| is_known[*step] = false);
 
-            // Leave all earlier steps out of the recount too: leaving out only the minutes with
-            // lost error samples would make the time around them look error-free.
+            // Do not recompute the SLO counts of earlier steps either: skipping only the minutes
+            // with lost error samples would make the time around them look error-free.
             if let Some(last) = lost.into_iter().filter(|step| !is_same_revision[*step]).max() {
                 is_known[..last].fill(false);
                 errors_lost_until = Some(grid.time_at_step(last));
             }
 
             for rule in group.rules.iter().filter(|rule| rule.name == SELECTOR_SERIES) {
-                computed.extend(compute_rule_series(store, rule, &rule.expr, grid).await?);
+                computed.extend(evaluate_recording_rule_over_range(store, rule, &rule.expr, grid).await?);
             }
         }
 
-        // Keep the recorded series counts of selectors that the SLO's queries no longer use, to
-        // detect lost series after a later edit of the queries.
+        // Each selector of the SLO has a recorded number of matching series. Leave those records
+        // unchanged for selectors that are no longer used, so that lost series can be detected
+        // after a later edit of the SLO's queries.
         series_counts.retain(|labels, _| computed.contains_key(labels));
         stored.extend(series_counts);
         stored.extend(revisions);
-        keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
+        fill_uncomputed_query_steps_from_stored_series(&mut computed, &stored, &is_known);
 
-        // Assign a query revision to the SLO counts that have none, so that a later edit of the
-        // queries can exclude them from the error budget.
+        // Record which revision of the SLO's queries produced the counts that have no revision yet,
+        // so that a later edit of the queries can exclude them from the error budget.
         let revision_series =
             revision_rule.recording_rule_output_labels(&Labels::empty()).map_err(Failure::invalid)?;
         let revisions = computed.entry(revision_series).or_insert_with(|| vec![None; grid.count]);
@@ -411,11 +414,12 @@ impl History {
         let tolerance =
             if let Update::Counts { tolerance } = update { tolerance } else { ROUNDING_TOLERANCE };
         let updated = UpdateOutcome { has_inputs, samples: 0, errors_lost_until };
-        Ok((updated, plan_stored_sample_corrections(&computed, &stored, grid, tolerance)))
+        Ok((updated, plan_backfill_of_differing_samples(&computed, &stored, grid, tolerance)))
     }
 
-    /// Returns the recomputed steps at which previously counted samples have since been lost.
-    async fn steps_with_lost_samples(
+    /// Returns the query steps at which input samples that the SLO once counted are no longer
+    /// stored.
+    async fn find_steps_with_lost_slo_input_samples(
         &self,
         store: &dyn Store,
         update: Update<'_>,
@@ -425,36 +429,36 @@ impl History {
         let Recount { computed, stored, is_same_revision, steps, grid } = recount;
         let counts_selector = format!("{SELECTOR_SERIES}{{{}}}", self.local_matchers);
         let has_lost_series =
-            steps_with_lost_series(store, &counts_selector, &self.errors, is_same_revision, grid).await?;
+            find_slo_steps_with_missing_series(store, &counts_selector, &self.errors, is_same_revision, grid).await?;
         let (mut lost, mut others): (Vec<usize>, Vec<usize>) =
             steps.into_iter().partition(|step| has_lost_series[*step]);
 
         let same_revision_steps: Vec<usize> =
             others.iter().copied().filter(|step| is_same_revision[*step]).collect();
         if matches!(update, Update::OldCounts)
-            && self.is_slo_recount_below_recorded(computed, stored, &same_revision_steps)
+            && self.are_recomputed_slo_counts_below_recorded(computed, stored, &same_revision_steps)
         {
             lost.extend(same_revision_steps);
         }
 
-        // Edited queries may legitimately find fewer errors. Without recorded series counts, that
-        // cannot be distinguished from lost samples.
-        let has_series_counts = has_value_at_each_step(series_counts, grid);
+        // Edited SLO queries may legitimately find fewer errors. That can be told from lost input
+        // samples only at steps for which the number of series per selector was recorded.
+        let has_series_counts = mask_of_query_steps_with_values(series_counts, grid);
         others.retain(|step| is_same_revision[*step] || !has_series_counts[*step]);
-        lost.extend(self.steps_with_lost_error_samples(store, computed, stored, others, grid).await?);
+        lost.extend(self.find_steps_with_lost_slo_error_samples(store, computed, stored, others, grid).await?);
         Ok(lost)
     }
 
     /// Returns whether recomputing the SLO at `steps` finds fewer errors or events than were
     /// recorded. Events are not compared if fallbacks such as `or vector(1)` may have added some.
-    fn is_slo_recount_below_recorded(&self, computed: &Columns, stored: &Columns, steps: &[usize]) -> bool {
+    fn are_recomputed_slo_counts_below_recorded(&self, computed: &Columns, stored: &Columns, steps: &[usize]) -> bool {
         let mut names = self
             .counts
             .iter()
             .map(|(name, _)| name)
             .filter(|name| *name != EVENTS || self.guard_values.is_empty());
         names.any(|name| {
-            is_recount_below_recorded_value(
+            is_recomputed_count_below_recorded(
                 sum_metric_over_steps(computed, name, steps),
                 sum_metric_over_steps(stored, name, steps),
                 RECOUNT_TOLERANCE,
@@ -462,8 +466,9 @@ impl History {
         })
     }
 
-    /// Returns the `steps` at which a recount finds fewer errors while a selector lacks samples.
-    async fn steps_with_lost_error_samples(
+    /// Returns the query `steps` at which recomputing the SLO finds fewer errors than were
+    /// recorded, while one of its selectors has no samples.
+    async fn find_steps_with_lost_slo_error_samples(
         &self,
         store: &dyn Store,
         computed: &Columns,
@@ -473,7 +478,7 @@ impl History {
     ) -> Result<Vec<usize>, Failure> {
         let errors = if self.is_ratio { format!("{RATIO}5m") } else { ERRORS.to_owned() };
         steps.retain(|step| {
-            is_recount_below_recorded_value(
+            is_recomputed_count_below_recorded(
                 sum_metric_over_steps(computed, &errors, &[*step]),
                 sum_metric_over_steps(stored, &errors, &[*step]),
                 ROUNDING_TOLERANCE,
@@ -481,7 +486,7 @@ impl History {
         });
         if let Some(expr) = self.all_inputs_present_expr.as_ref().filter(|_| !steps.is_empty()) {
             for series in store.query_range_in_slo_scope(expr, grid).await? {
-                let is_complete = values_at_steps(&series, grid);
+                let is_complete = series_values_at_query_steps(&series, grid);
                 steps.retain(|step| is_complete[*step].is_none());
             }
         }
@@ -497,12 +502,12 @@ impl History {
         grid: StepGrid,
     ) -> Result<Columns, Failure> {
         let stored = store.query_local_cluster(&format!("{name}{{{}}}", self.local_matchers), grid).await?;
-        Ok(stored.iter().map(|series| (series.labels.clone(), values_at_steps(series, grid))).collect())
+        Ok(stored.iter().map(|series| (series.labels.clone(), series_values_at_query_steps(series, grid))).collect())
     }
 }
 
 /// Computes the series that `rule` would have recorded with the expression `expr`.
-async fn compute_rule_series(
+async fn evaluate_recording_rule_over_range(
     store: &dyn Store,
     rule: &Rule,
     expr: &str,
@@ -514,14 +519,14 @@ async fn compute_rule_series(
         // Result series that differ only in a label that the rule overwrites can follow each other
         // in time, so they are merged.
         let merged = columns.entry(labels).or_insert_with(|| vec![None; grid.count]);
-        for (existing, value) in merged.iter_mut().zip(values_at_steps(&series, grid)) {
+        for (existing, value) in merged.iter_mut().zip(series_values_at_query_steps(&series, grid)) {
             *existing = existing.or(value);
         }
     }
     Ok(columns)
 }
 
-pub(super) fn values_at_steps(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
+pub(super) fn series_values_at_query_steps(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
     let mut points = series.floats.iter().peekable();
     let value_at =
         |step| points.next_if(|point| point.timestamp == grid.time_at_step(step)).map(|point| point.value);
@@ -529,7 +534,7 @@ pub(super) fn values_at_steps(series: &Series, grid: StepGrid) -> Vec<Option<f64
 }
 
 /// Returns, for each step, whether any series has a value.
-fn has_value_at_each_step(columns: &Columns, grid: StepGrid) -> Vec<bool> {
+fn mask_of_query_steps_with_values(columns: &Columns, grid: StepGrid) -> Vec<bool> {
     (0..grid.count).map(|step| columns.values().any(|values| values[step].is_some())).collect()
 }
 
@@ -539,13 +544,13 @@ fn sum_metric_over_steps(columns: &Columns, name: &str, steps: &[usize]) -> f64 
     series.flat_map(|(_, values)| steps.iter().filter_map(|step| values[*step])).sum()
 }
 
-fn is_recount_below_recorded_value(recounted: f64, recorded: f64, tolerance: f64) -> bool {
+fn is_recomputed_count_below_recorded(recounted: f64, recorded: f64, tolerance: f64) -> bool {
     recorded - recounted > tolerance * recorded.abs()
 }
 
 /// Adds all series of `stored` to `computed`, and copies their stored values at the steps that
 /// could not be computed.
-fn keep_stored_values_at_uncomputed_steps(computed: &mut Columns, stored: &Columns, is_known: &[bool]) {
+fn fill_uncomputed_query_steps_from_stored_series(computed: &mut Columns, stored: &Columns, is_known: &[bool]) {
     for labels in stored.keys() {
         computed.entry(labels.clone()).or_insert_with(|| vec![None; is_known.len()]);
     }
@@ -558,7 +563,7 @@ fn keep_stored_values_at_uncomputed_steps(computed: &mut Columns, stored: &Colum
 }
 
 /// Returns a change that writes the values of `computed` at the steps that have no stored value.
-fn plan_missing_sample_writes(computed: &Columns, has_stored_value: &[bool], grid: StepGrid) -> Change {
+fn plan_backfill_of_missing_samples(computed: &Columns, has_stored_value: &[bool], grid: StepGrid) -> Change {
     let samples = |values: &[Option<f64>]| -> Vec<Sample> {
         let empty_steps = (0..grid.count).filter(|step| !has_stored_value[*step]);
         empty_steps
@@ -571,7 +576,7 @@ fn plan_missing_sample_writes(computed: &Columns, has_stored_value: &[bool], gri
 
 /// Returns the first and last step at which two series differ, or `None` if they are equal within
 /// `tolerance`.
-fn first_and_last_differing_step(
+fn first_and_last_step_where_series_differ(
     computed: &[Option<f64>],
     stored: &[Option<f64>],
     tolerance: f64,
@@ -593,9 +598,9 @@ fn first_and_last_differing_step(
     Some((first, steps.next_back().unwrap_or(first)))
 }
 
-/// Returns the change that turns `stored` into `computed`, which must contain all series of
-/// `stored`.
-fn plan_stored_sample_corrections(
+/// Returns the backfill write that turns the `stored` series into the recomputed ones. `computed`
+/// must contain all series of `stored`.
+fn plan_backfill_of_differing_samples(
     computed: &Columns,
     stored: &Columns,
     grid: StepGrid,
@@ -609,15 +614,16 @@ fn plan_stored_sample_corrections(
 
     for (labels, values) in computed {
         let stored_values = stored.get(labels).unwrap_or(&no_values);
-        if let Some((from, to)) = first_and_last_differing_step(values, stored_values, tolerance) {
+        if let Some((from, to)) = first_and_last_step_where_series_differ(values, stored_values, tolerance) {
             changed.push((labels, values));
             (first, last) = (first.min(from), last.max(to));
             replaces |= stored_values[..=to].iter().any(Option::is_some);
         }
     }
 
-    // Rewrite the step after the last change too: its lookback may have seen a replaced sample, or
-    // must not see a new one.
+    // Also rewrite the step after the last changed one. Through the PromQL lookback, it may have
+    // taken its value from a sample that is being replaced, or would wrongly take it from a new
+    // one.
     last = (last + 1).min(grid.count - 1);
 
     let samples = |values: &[Option<f64>]| {
@@ -637,8 +643,9 @@ fn plan_stored_sample_corrections(
 }
 
 impl Group {
-    /// Returns the timestamp of the newest sample of an SLO, up to the evaluation at `eval_time`,
-    /// that the budget reads. The budget uses the last sample before each full minute.
+    /// Returns the timestamp of the newest recorded SLO sample, up to the evaluation at
+    /// `eval_time`, that counts towards the error budget. The error budget uses only the last
+    /// sample before each full minute.
     pub(super) fn last_error_budget_sample_time(&self, eval_time: i64) -> i64 {
         let time = eval_time - self.query_offset;
         let next_minute = (time.div_euclid(MINUTE) + 1) * MINUTE;

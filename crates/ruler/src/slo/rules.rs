@@ -10,12 +10,12 @@ use model::scope::{REGION_LABEL, SOURCE_REGION_LABEL};
 use promql::{Expr, ParseOptions};
 
 use super::counting::{
-    COUNTED_WINDOW, build_has_samples_expr, build_not_yet_counted_events_query,
+    COUNTED_WINDOW, build_has_samples_expr, build_query_for_uncounted_slo_events,
     build_unextrapolated_rate_query, selector_text,
 };
-use super::expiry::series_count_expr;
+use super::expiry::build_series_count_query;
 use super::filters::format_label_list;
-use super::indicator::{Indicator, QueryAnalysis, parse_query};
+use super::indicator::{Indicator, QueryAnalysis, parse_slo_query_template};
 use super::inputs::Inputs;
 use super::operands::OPERAND_LABEL;
 use super::{DAY, HOUR, History, MINUTE, SLO_ID_LABEL, Slo, StringMap};
@@ -23,8 +23,9 @@ use crate::{Defaults, Group, GroupSpec, RuleFile, RuleScope, RuleSpec};
 
 pub(super) const ERRORS: &str = "slo:sli_errors:rate5m";
 pub(super) const EVENTS: &str = "slo:sli_events:rate5m";
-/// The metrics for "pending amounts": what errors and events that have already happened will still
-/// add to the sum of the 5-minute rates in the next four minutes.
+/// The metrics for the errors and events that an SLO has not fully counted yet. An event appears in
+/// five per-minute values of a 5-minute rate; these metrics hold what past events will still add in
+/// the next four minutes.
 pub(super) const PENDING_ERRORS: &str = "slo:sli_errors_pending:rate5m";
 pub(super) const PENDING_EVENTS: &str = "slo:sli_events_pending:rate5m";
 /// The metric whose value identifies the revision of the SLO's queries that produced the samples
@@ -58,13 +59,13 @@ const MAX_GAP: i64 = HOUR;
 /// different times.
 const RATIO_TOLERANCE: f64 = 0.01;
 
-pub(super) fn string_map(pairs: &[(&str, &str)]) -> StringMap {
+pub(super) fn string_map_from_pairs(pairs: &[(&str, &str)]) -> StringMap {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
 /// Returns the expression `errors / total`. Absent errors count as zero, and without traffic there
 /// is no result.
-fn ratio_expr(errors: &str, total: &str) -> String {
+fn build_error_ratio_promql(errors: &str, total: &str) -> String {
     format!("(({errors}) or 0 * ({total})) / (({total}) > 0)")
 }
 
@@ -86,7 +87,7 @@ impl Slo {
     pub(super) fn sli_queries_hash(&self, options: &ParseOptions) -> Result<u64, String> {
         let mut queries = Labels::empty();
         for (key, template) in self.indicator.queries_with_slo_file_keys() {
-            queries = queries.with_label(key, &parse_query(template, "5m", options)?.to_string());
+            queries = queries.with_label(key, &parse_slo_query_template(template, "5m", options)?.to_string());
         }
         Ok((queries.hash128() >> 88) as u64 + 1)
     }
@@ -150,26 +151,26 @@ pub(super) struct Recorder<'s> {
 }
 
 impl Recorder<'_> {
-    pub(super) fn sli_query_inputs(&self) -> &Inputs {
+    pub(super) fn analyzed_sli_query_inputs(&self) -> &Inputs {
         &self.analysis.inputs
     }
 
     fn add_recording_rule(&mut self, name: &str, expr: String, extra_labels: &[(&str, &str)]) {
         let slo = self.slo;
         let mut labels = slo.labels.clone();
-        labels.extend(string_map(&[
+        labels.extend(string_map_from_pairs(&[
             (SLO_ID_LABEL, &slo.id()),
             ("sloth_service", &slo.service),
             ("sloth_slo", &slo.name),
         ]));
-        labels.extend(string_map(extra_labels));
+        labels.extend(string_map_from_pairs(extra_labels));
         self.rules.push(RuleSpec { record: name.to_owned(), expr, labels, ..RuleSpec::default() });
     }
 
-    /// Returns an expression for the SLO's metric `name` without the configured labels. Editing
-    /// those labels starts new series, which must not start a new error budget.
+    /// Returns an expression for the SLO's metric `name` without the labels from the SLO's `labels`
+    /// setting. Editing that setting starts new series, which must not reset the error budget.
     fn recorded_metric_expr(&self, name: &str) -> String {
-        let configured: Vec<String> = self.slo.labels.keys().map(|name| golang::quote(name)).collect();
+        let configured: Vec<String> = self.slo.labels.keys().map(|name| golang::quote_go_string(name)).collect();
         format!("max without ({}) ({name}{{{}}})", configured.join(", "), self.slo_matchers)
     }
 
@@ -179,7 +180,7 @@ impl Recorder<'_> {
 
     /// Returns an expression for the SLO's metric `name` that excludes samples from other query
     /// revisions. Such samples are kept in storage, so that an edit can be reverted.
-    fn metric_of_current_revision_expr(&self, name: &str) -> String {
+    fn slo_metric_expr_for_current_query_revision(&self, name: &str) -> String {
         format!(
             "({} unless on () {REVISION}{{{}}} != {})",
             self.recorded_metric_expr(name),
@@ -197,7 +198,7 @@ impl Recorder<'_> {
 
     /// Wraps `expr`, which reads the series of the SLO or of the service, in an aggregation that
     /// keeps only the labels that identify an SLO group.
-    fn aggregate_to_slo_group_labels(&self, expr: &str) -> String {
+    fn wrap_expr_in_slo_group_aggregation(&self, expr: &str) -> String {
         let slo_labels = self.slo_label_list();
         if self.scope == RuleScope::Local {
             return format!("max without ({slo_labels}) ({expr})");
@@ -211,8 +212,8 @@ impl Recorder<'_> {
     /// revision of its queries has recorded samples.
     fn label_groups_with_data_expr(&self) -> String {
         match self.slo.indicator {
-            Indicator::Events { .. } => self.metric_of_current_revision_expr(EVENTS),
-            Indicator::Ratio(_) => self.metric_of_current_revision_expr(&format!("{RATIO}5m")),
+            Indicator::Events { .. } => self.slo_metric_expr_for_current_query_revision(EVENTS),
+            Indicator::Ratio(_) => self.slo_metric_expr_for_current_query_revision(&format!("{RATIO}5m")),
         }
     }
 
@@ -224,22 +225,23 @@ impl Recorder<'_> {
         }
 
         let at_last_minute =
-            |name| format!("last_over_time({}[1m:1m])", self.metric_of_current_revision_expr(name));
+            |name| format!("last_over_time({}[1m:1m])", self.slo_metric_expr_for_current_query_revision(name));
         let sum = |name, pending| {
             let minutes =
-                format!("sum_over_time({}[{window}:1m])", self.metric_of_current_revision_expr(name));
-            // The SLO backfill does not record `PENDING_ERRORS` and `PENDING_EVENTS`, so the first
-            // minute of evaluations uses their current value instead of the previous minute's.
+                format!("sum_over_time({}[{window}:1m])", self.slo_metric_expr_for_current_query_revision(name));
+            // A backfill does not record the metrics for not yet counted errors and events
+            // (`PENDING_ERRORS`, `PENDING_EVENTS`). In the first minute of live evaluation they
+            // have no value from the previous minute, so use their current value.
             let first = format!(
                 "{} unless on () {}",
-                self.metric_of_current_revision_expr(pending),
+                self.slo_metric_expr_for_current_query_revision(pending),
                 at_last_minute(PENDING_EVENTS)
             );
             let pending = format!("{} or {first}", at_last_minute(pending));
             let pending = format!(r#"label_replace({pending}, "{OPERAND_LABEL}", "pending", "", "")"#);
             format!("sum without ({OPERAND_LABEL}) ({minutes} or {pending})")
         };
-        ratio_expr(&sum(ERRORS, PENDING_ERRORS), &sum(EVENTS, PENDING_EVENTS))
+        build_error_ratio_promql(&sum(ERRORS, PENDING_ERRORS), &sum(EVENTS, PENDING_EVENTS))
     }
 
     fn no_data_alert_window_ms(&self) -> i64 {
@@ -248,25 +250,25 @@ impl Recorder<'_> {
 
     /// Returns an expression that is 1 for each label set of the SLO that had data recently but has
     /// no samples in the range. Returns `None` if label sets are never reported as missing.
-    pub(super) fn missing_label_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+    pub(super) fn expr_for_slo_label_sets_without_data(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
         let reporting =
-            self.sli_query_inputs().groups_with_samples_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
+            self.analyzed_sli_query_inputs().build_slo_groups_with_samples_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
         let recently = model::time::format_duration(self.no_data_alert_window_ms().saturating_add(timeout));
-        let recent_groups = self.aggregate_to_slo_group_labels(&format!(
+        let recent_groups = self.wrap_expr_in_slo_group_aggregation(&format!(
             "present_over_time({}[{recently}:1m])",
             self.label_groups_with_data_expr()
         ));
-        // Drop the series without labels: it comes from a fallback such as `or vector(0)` and is
-        // not a group.
+        // `unless vector(1)` drops the series without labels: it comes from a fallback such as
+        // `or vector(0)`, and is not one of the SLO's label groups.
         Some(format!(
             "({recent_groups} unless {} unless vector(1))",
-            self.aggregate_to_slo_group_labels(&reporting)
+            self.wrap_expr_in_slo_group_aggregation(&reporting)
         ))
     }
 
     /// Returns the lowest error ratio over the SLO period that is still considered valid. It is
-    /// slightly negative.
+    /// slightly negative, because the counters are scraped at different times.
     fn min_valid_ratio(&self) -> f64 {
         -RATIO_TOLERANCE * self.slo.error_budget()
     }
@@ -281,12 +283,12 @@ impl Recorder<'_> {
             {
                 let rates = [
                     (name, build_unextrapolated_rate_query(query, MAX_GAP, options)?),
-                    (pending, build_not_yet_counted_events_query(query, options)?),
+                    (pending, build_query_for_uncounted_slo_events(query, options)?),
                 ];
                 for (name, rates) in rates {
                     self.add_recording_rule(
                         name,
-                        self.sli_query_inputs().wrap_with_bucket_presence_check(rates, COUNTED_WINDOW),
+                        self.analyzed_sli_query_inputs().wrap_expr_with_histogram_bucket_check(rates, COUNTED_WINDOW),
                         &[],
                     );
                 }
@@ -299,23 +301,23 @@ impl Recorder<'_> {
     fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
             let window_ratio = match self.slo.indicator.normalize_slo_queries_for_window(window, options)?.0 {
-                Indicator::Events { errors, total } => ratio_expr(&errors.to_string(), &total.to_string()),
+                Indicator::Events { errors, total } => build_error_ratio_promql(&errors.to_string(), &total.to_string()),
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
 
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
             let mut expr =
-                self.sli_query_inputs().wrap_with_bucket_presence_check(window_ratio.clone(), window_ms);
-            // If a window starts before the histogram bucket existed, fall back to the ratio of the
-            // recorded counts in that window.
-            if window_ms > COUNTED_WINDOW && !self.sli_query_inputs().buckets.is_empty() {
+                self.analyzed_sli_query_inputs().wrap_expr_with_histogram_bucket_check(window_ratio.clone(), window_ms);
+            // If the range window starts before the latency SLO's histogram bucket existed, fall
+            // back to the ratio of the SLO's recorded error and event counts in that window.
+            if window_ms > COUNTED_WINDOW && !self.analyzed_sli_query_inputs().buckets.is_empty() {
                 let mut recorded_ratio =
-                    self.aggregate_to_slo_group_labels(&self.error_ratio_from_recorded_series_expr(window));
+                    self.wrap_expr_in_slo_group_aggregation(&self.error_ratio_from_recorded_series_expr(window));
                 if self.analysis.is_ratio_filtered {
                     recorded_ratio =
-                        format!("{recorded_ratio} and {}", self.aggregate_to_slo_group_labels(&window_ratio));
+                        format!("{recorded_ratio} and {}", self.wrap_expr_in_slo_group_aggregation(&window_ratio));
                 }
-                expr = format!("{} or {recorded_ratio}", self.aggregate_to_slo_group_labels(&expr));
+                expr = format!("{} or {recorded_ratio}", self.wrap_expr_in_slo_group_aggregation(&expr));
             }
             self.add_recording_rule(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }
@@ -372,14 +374,14 @@ impl Recorder<'_> {
     }
 
     fn add_no_data_rules(&mut self) {
-        // The rule that detects missing data reads no recorded series, so it works however long ago
-        // the service was last seen.
+        // The rule that detects missing data reads only the SLO's input series, not its recorded
+        // ones, so it works however long ago the service was last seen.
         if let Some(present) =
-            self.sli_query_inputs().inputs_have_samples_expr(self.no_data_alert_window_ms(), 0)
+            self.analyzed_sli_query_inputs().build_slo_inputs_present_expr(self.no_data_alert_window_ms(), 0)
         {
             self.add_recording_rule(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
-        if let Some(missing) = self.missing_label_groups_expr(self.no_data_alert_window_ms(), 0) {
+        if let Some(missing) = self.expr_for_slo_label_sets_without_data(self.no_data_alert_window_ms(), 0) {
             self.add_recording_rule(GROUP_ABSENT, missing, &[]);
         }
     }
@@ -388,7 +390,7 @@ impl Recorder<'_> {
         for (key, selector) in &self.analysis.selectors {
             let text = selector_text(selector);
             let labels = [(QUERY_LABEL, *key), (SELECTOR_LABEL, &text)];
-            self.add_recording_rule(SELECTOR_SERIES, series_count_expr(&text, COUNTED_WINDOW), &labels);
+            self.add_recording_rule(SELECTOR_SERIES, build_series_count_query(&text, COUNTED_WINDOW), &labels);
             if let Some(present) =
                 build_has_samples_expr(std::slice::from_ref(selector), self.no_data_alert_window_ms(), 0)
             {
@@ -417,10 +419,10 @@ impl Recorder<'_> {
             self.add_recording_rule(INVALID, unmatched, &[("sloth_problem", "unmatched_errors")]);
         }
 
-        // Do not report an invalid indicator if there is no data at all; the no-data alert covers
+        // Do not report the SLI as invalid if it has no data at all; the SLO's no-data alert covers
         // that case.
         let with_data = format!("unless on () {ABSENT}{{{}}} == 1", self.slo_matchers);
-        if let Some(lacking) = self.sli_query_inputs().groups_lacking_buckets_expr() {
+        if let Some(lacking) = self.analyzed_sli_query_inputs().build_slo_groups_lacking_buckets_expr() {
             self.add_recording_rule(
                 INVALID,
                 format!("{lacking} {with_data}"),

@@ -18,7 +18,7 @@ slos:
     page_alert: {labels: {severity: critical}}
 "#;
 
-fn expand_to_yaml(text: &str) -> Result<String, String> {
+fn expand_slos_to_rule_yaml(text: &str) -> Result<String, String> {
     let options = ParseOptions::default();
     let slos = parse_slos(text, SloPeriod::default(), &options).map_err(|errors| errors.join("\n"))?;
     let rules: String =
@@ -28,12 +28,12 @@ fn expand_to_yaml(text: &str) -> Result<String, String> {
 }
 
 #[test]
-fn kubernetes_object_expands_like_a_file() {
+fn kubernetes_slo_object_yields_the_same_rules_as_an_slo_file() {
     let spec = FILE.replace("_query", "Query").replace("_alert", "Alert").replace('\n', "\n  ");
     let object = spec.replace("version: prometheus/v1", "kind: PrometheusServiceLevel\nspec:");
     assert_eq!(
-        expand_to_yaml(&object).unwrap(),
-        expand_to_yaml(&format!("# first\n---\n{FILE}---\n")).unwrap()
+        expand_slos_to_rule_yaml(&object).unwrap(),
+        expand_slos_to_rule_yaml(&format!("# first\n---\n{FILE}---\n")).unwrap()
     );
 }
 
@@ -52,28 +52,28 @@ fn slo_file_errors_include_line_and_column() {
         ("shop", "a\"b", "2:10: service is required, and may contain only"),
         ("prometheus/v1", "v2", "1:1: expected `version: prometheus/v1`"),
     ] {
-        let actual = expand_to_yaml(&FILE.replace(from, to)).unwrap_err();
+        let actual = expand_slos_to_rule_yaml(&FILE.replace(from, to)).unwrap_err();
         assert!(actual.starts_with(error), "{actual}");
     }
     assert_eq!(
-        expand_to_yaml(&format!("{FILE}---\n{FILE}")).unwrap_err(),
+        expand_slos_to_rule_yaml(&format!("{FILE}---\n{FILE}")).unwrap_err(),
         "19:3: the SLO shop-errors is defined twice"
     );
 }
 
 #[test]
-fn corrupted_file_is_rejected_or_expands_to_valid_rules() {
+fn corrupted_slo_file_is_rejected_or_expands_to_valid_rules() {
     let variants = (0..FILE.len()).flat_map(|at| {
         ["", "\"", "{", "\n---\n"].map(|text| format!("{}{text}{}", &FILE[..at], &FILE[at + 1..]))
     });
-    let accepted = variants.filter(|text| expand_to_yaml(text).is_ok()).count();
+    let accepted = variants.filter(|text| expand_slos_to_rule_yaml(text).is_ok()).count();
     assert!((1..FILE.len()).contains(&accepted), "{accepted}");
 }
 
 #[test]
 fn each_slo_period_uses_sloth_metric_names_and_burn_rate_thresholds() {
     for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
-        let rules = expand_to_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
+        let rules = expand_slos_to_rule_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
         assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
         assert!(rules.contains(&format!("> {limit} * 0.001")), "{rules}");
     }
@@ -104,7 +104,7 @@ fn no_data_alert_inherits_labels_of_the_most_urgent_burn_rate_alert() {
 }
 
 #[test]
-fn lint_warns_about_fractional_objective_and_nonzero_fallback() {
+fn slo_lint_warns_about_objective_given_as_ratio_and_or_vector_one() {
     let warnings = |from, to| {
         let options = ParseOptions::default();
         parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]

@@ -83,9 +83,9 @@ pub struct ExpectedSample {
 }
 
 /// Parses a rule unit test file. On failure, returns all errors that were found.
-pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
+pub fn parse_rule_unit_test_file(text: &str) -> Result<TestFile, Vec<String>> {
     const TYPE: &str = "main.unitTestFile";
-    let root = yaml::parse(text).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_yaml_document(text).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::default();
     let mut file = TestFile::default();
 
@@ -98,7 +98,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
             "fuzzy_compare" => file.fuzzy = decoder.decode_bool(value),
             "tests" => {
                 let groups = decoder.list_items(value, "[]main.testGroup");
-                file.groups = groups.iter().map(|group| read_test_group(&mut decoder, group)).collect();
+                file.groups = groups.iter().map(|group| read_rule_unit_test_group(&mut decoder, group)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -115,7 +115,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     if errors.is_empty() { Ok(file) } else { Err(errors) }
 }
 
-fn read_float(decoder: &mut Decoder, node: &Node) -> f64 {
+fn read_yaml_float(decoder: &mut Decoder, node: &Node) -> f64 {
     let text = node.scalar_text().unwrap_or("a mapping or list");
     match node.as_float().or_else(|| model::number::parse_float(text).ok()) {
         Some(value) => value,
@@ -127,7 +127,7 @@ fn read_float(decoder: &mut Decoder, node: &Node) -> f64 {
     }
 }
 
-fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
+fn read_rule_unit_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
     const TYPE: &str = "main.testGroup";
     let mut group = TestGroup::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
@@ -136,22 +136,22 @@ fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
             "interval" => group.interval = decoder.decode_duration(value),
             "input_series" => {
                 let series = decoder.list_items(value, "[]main.series");
-                group.series = series.iter().map(|series| read_input_series(decoder, series)).collect();
+                group.series = series.iter().map(|series| read_unit_test_input_series(decoder, series)).collect();
             }
             "alert_rule_test" => {
                 let tests = decoder.list_items(value, "[]main.alertTestCase");
-                group.alerts = tests.iter().map(|test| read_alert_test(decoder, test)).collect();
+                group.alerts = tests.iter().map(|test| read_alert_rule_test_case(decoder, test)).collect();
             }
             "promql_expr_test" => {
                 let tests = decoder.list_items(value, "[]main.promqlTestCase");
-                group.exprs = tests.iter().map(|test| read_expr_test(decoder, test)).collect();
+                group.exprs = tests.iter().map(|test| read_promql_expr_test_case(decoder, test)).collect();
             }
             "external_labels" => {
                 let labels = decoder.decode_string_map(value);
                 group.external_labels = Labels::from_pairs(&labels).unwrap_or_default();
             }
             "external_url" => group.external_url = decoder.decode_string(value),
-            "start_timestamp" => group.start = read_timestamp(decoder, value),
+            "start_timestamp" => group.start = read_yaml_timestamp(decoder, value),
             _ => decoder.record_unknown_field(key, TYPE),
         }
     }
@@ -159,7 +159,7 @@ fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
 }
 
 /// Reads a timestamp in RFC 3339 format or in seconds since the Unix epoch, and returns it in ms.
-fn read_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
+fn read_yaml_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
     if node.kind == Kind::Null {
         return 0;
     }
@@ -172,14 +172,14 @@ fn read_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
         None => {
             decoder.record_invalid_value(
                 node,
-                format!("cannot parse {} to a valid timestamp", golang::quote(text)),
+                format!("cannot parse {} to a valid timestamp", golang::quote_go_string(text)),
             );
             0
         }
     }
 }
 
-fn read_input_series(decoder: &mut Decoder, node: &Node) -> (String, String) {
+fn read_unit_test_input_series(decoder: &mut Decoder, node: &Node) -> (String, String) {
     const TYPE: &str = "main.series";
     let mut pair = (String::new(), String::new());
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
@@ -192,7 +192,7 @@ fn read_input_series(decoder: &mut Decoder, node: &Node) -> (String, String) {
     pair
 }
 
-fn read_alert_test(decoder: &mut Decoder, node: &Node) -> AlertTest {
+fn read_alert_rule_test_case(decoder: &mut Decoder, node: &Node) -> AlertTest {
     const TYPE: &str = "main.alertTestCase";
     let mut test = AlertTest::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
@@ -225,7 +225,7 @@ fn read_expected_alert(
     alert
 }
 
-fn read_expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
+fn read_promql_expr_test_case(decoder: &mut Decoder, node: &Node) -> ExprTest {
     const TYPE: &str = "main.promqlTestCase";
     let mut test = ExprTest::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
@@ -234,7 +234,7 @@ fn read_expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
             "eval_time" => test.eval_time = decoder.decode_duration(value),
             "exp_samples" => {
                 let samples = decoder.list_items(value, "[]main.sample");
-                test.expected = samples.iter().map(|sample| read_expected_sample(decoder, sample)).collect();
+                test.expected = samples.iter().map(|sample| read_unit_test_expected_sample(decoder, sample)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -242,13 +242,13 @@ fn read_expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
     test
 }
 
-fn read_expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
+fn read_unit_test_expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
     const TYPE: &str = "main.sample";
     let mut sample = ExpectedSample::default();
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.scalar_text().unwrap_or_default() {
             "labels" => sample.labels = decoder.decode_string(value),
-            "value" => sample.value = read_float(decoder, value),
+            "value" => sample.value = read_yaml_float(decoder, value),
             "histogram" => sample.histogram = decoder.decode_string(value),
             _ => decoder.record_unknown_field(key, TYPE),
         }

@@ -15,7 +15,7 @@ use model::{Histogram, Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRang
 use promql::series::SeriesValue;
 use promql::{ParseOptions, parse_metric, parse_series_description};
 
-pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse};
+pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse_rule_unit_test_file};
 pub use text::histogram_literal;
 
 use crate::evaluation::{AlertState, EvaluationTime, Step, evaluate_rule};
@@ -61,7 +61,7 @@ pub struct TestOptions<'a> {
 }
 
 /// Runs the tests of a test file. `read` returns the text of a rule file.
-pub fn run_tests(
+pub fn run_rule_unit_tests(
     tests: &TestFile,
     files: &[(PathBuf, RuleScope)],
     read: &dyn Fn(&PathBuf) -> Result<String, String>,
@@ -97,7 +97,8 @@ pub fn run_tests(
             }
         }
 
-        // Rule groups that `group_eval_order` does not list sort like its first entry.
+        // Sort the rule groups by their position in `group_eval_order`. Groups that it does not
+        // list get position 0.
         groups.sort_by_key(|group| {
             tests.order.iter().position(|name| *name == group.name).map_or(0, |index| index)
         });
@@ -415,7 +416,7 @@ impl<'a> TestRunner<'a> {
 
     fn check_expr_result(&mut self, test: &ExprTest, time: i64) {
         let prefix =
-            format!("    expr: {}, time: {}", golang::quote(&test.expr), format_duration(test.eval_time));
+            format!("    expr: {}, time: {}", golang::quote_go_string(&test.expr), format_duration(test.eval_time));
         let got = match self.engine.evaluate_instant(&self.data, &test.expr, time, self.tests.interval) {
             Ok(got) => got,
             Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
@@ -436,7 +437,7 @@ impl<'a> TestRunner<'a> {
             && got
                 .iter()
                 .zip(&expected)
-                .all(|(a, b)| a.labels == b.labels && values_equal(&a.value, &b.value, fuzzy));
+                .all(|(a, b)| a.labels == b.labels && are_sample_values_equal(&a.value, &b.value, fuzzy));
         if !is_equal {
             let expected = text::format_samples(&expected);
             let got = text::format_samples(&got);
@@ -445,7 +446,7 @@ impl<'a> TestRunner<'a> {
     }
 
     fn parse_expected_sample(&self, sample: &ExpectedSample) -> Result<Sample, String> {
-        let with_labels = |error: String| format!("labels {}: {error}", golang::quote(&sample.labels));
+        let with_labels = |error: String| format!("labels {}: {error}", golang::quote_go_string(&sample.labels));
         let labels = match sample.labels.trim() {
             "" | "{}" => Labels::empty(),
             text => parse_metric(text, self.options).map_err(|error| with_labels(error.to_string()))?,
@@ -472,7 +473,7 @@ impl<'a> TestRunner<'a> {
 }
 
 /// Returns whether two values are equal. With `fuzzy`, floats may differ in the last bit.
-fn values_equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
+fn are_sample_values_equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
     match (a, b) {
         (SampleValue::Float(a), SampleValue::Float(b)) => {
             a == b

@@ -1,6 +1,6 @@
 //! Tests of the rule unit test runner, with the real PromQL engine.
 
-use engine::{EvalContext, SampleValue as Found, Value, evaluate, histograms};
+use engine::{EvalContext, SampleValue as Found, Value, evaluate_promql_query, histograms};
 use model::seam::QueryBudget;
 use model::{StepGrid, TenantId};
 
@@ -21,7 +21,7 @@ impl Engine for Promql {
             subquery_step_ms: interval,
             ..EvalContext::for_instant_query(TenantId::anonymous(), time, QueryBudget::unlimited())
         };
-        let result = evaluate(&tree, StepGrid::for_instant_query(time), data, &ctx)
+        let result = evaluate_promql_query(&tree, StepGrid::for_instant_query(time), data, &ctx)
             .map_err(|error| error.to_string())?;
 
         match result.value {
@@ -64,10 +64,10 @@ groups:
     expr: job:up:sum * 2
 "#;
 
-fn run_and_collect_failures(tests: &str) -> Vec<String> {
-    let tests = parse(tests).unwrap();
+fn run_rule_unit_tests_and_collect_failures(tests: &str) -> Vec<String> {
+    let tests = parse_rule_unit_test_file(tests).unwrap();
     let read = |_: &PathBuf| Ok(RULES.to_owned());
-    let results = run_tests(
+    let results = run_rule_unit_tests(
         &tests,
         &[("r.yml".into(), RuleScope::Local)],
         &read,
@@ -79,7 +79,7 @@ fn run_and_collect_failures(tests: &str) -> Vec<String> {
 }
 
 #[test]
-fn documented_example_passes() {
+fn documented_rule_unit_test_example_passes() {
     let tests = r#"
 rule_files: [r.yml]
 evaluation_interval: 1m
@@ -107,11 +107,11 @@ tests:
     eval_time: 4m
     exp_samples: [{labels: '{}', value: NaN}]
 "#;
-    assert_eq!(run_and_collect_failures(tests), Vec::<String>::new());
+    assert_eq!(run_rule_unit_tests_and_collect_failures(tests), Vec::<String>::new());
 }
 
 #[test]
-fn mismatches_are_formatted_like_promtool() {
+fn rule_unit_test_mismatches_are_formatted_like_promtool() {
     let tests = r#"
 tests:
 - name: t
@@ -126,7 +126,7 @@ tests:
     exp_samples: [{labels: up, value: 1.5}]
 "#;
 
-    let errors = run_and_collect_failures(tests);
+    let errors = run_rule_unit_tests_and_collect_failures(tests);
     let expected = r#"    name: t,
     alertname: InstanceDown, time: 6m, 
         exp:[
@@ -147,7 +147,7 @@ tests:
 }
 
 #[test]
-fn diff_is_coloured_and_debug_output_dumps_all_series() {
+fn rule_unit_test_diff_is_coloured_and_debug_output_lists_all_series() {
     let tests = r#"
 tests:
 - name: t
@@ -158,14 +158,14 @@ tests:
     exp_alerts: [{exp_labels: {severity: info, instance: a, team: x}}]
 "#;
 
-    let tests = parse(tests).unwrap();
+    let tests = parse_rule_unit_test_file(tests).unwrap();
     let debug_lines = std::cell::RefCell::new(Vec::new());
     let clock = model::seam::fake::ManualClock::new(0);
     let log_debug = |text| debug_lines.borrow_mut().push(text);
     let test_options = TestOptions { diff: true, debug: Some((&clock, &log_debug)), ..RUN_ALL };
     let read = |_: &PathBuf| Ok(RULES.to_owned());
 
-    let results = run_tests(
+    let results = run_rule_unit_tests(
         &tests,
         &[("r.yml".into(), RuleScope::Local)],
         &read,
@@ -201,7 +201,7 @@ tests:
 }
 
 #[test]
-fn histograms_are_compared_by_their_literals() {
+fn rule_unit_tests_compare_histograms_with_expected_literals() {
     let tests = r#"
 tests:
 - input_series: [{series: h, values: '{{schema:1 count:3 sum:4 buckets:[1 0 2] offset:1}}x3'}]
@@ -214,21 +214,21 @@ tests:
     eval_time: 1m
     exp_samples: [{labels: h, histogram: '{{schema:1 count:3 sum:4 offset:1 counter_reset_hint:not_reset buckets:[1 0 2]}}'}]
 "#;
-    assert_eq!(run_and_collect_failures(tests), Vec::<String>::new());
+    assert_eq!(run_rule_unit_tests_and_collect_failures(tests), Vec::<String>::new());
 }
 
 #[test]
-fn test_file_errors_include_the_line_number() {
-    let errors = parse("tests:\n- input: []\n").unwrap_err();
+fn rule_unit_test_file_errors_include_the_line_number() {
+    let errors = parse_rule_unit_test_file("tests:\n- input: []\n").unwrap_err();
     assert_eq!(errors, ["yaml: unmarshal errors:\n  line 2: field input not found in type main.testGroup"]);
 
-    let errors = parse("tests:\n- interval: 1x\ngroup_eval_order: [a, a]\n").unwrap_err();
+    let errors = parse_rule_unit_test_file("tests:\n- interval: 1x\ngroup_eval_order: [a, a]\n").unwrap_err();
     assert!(errors[0].starts_with("2:13: unknown unit"), "{errors:?}");
     assert_eq!(errors[1], "group name repeated in evaluation order: a");
 
     let missing = "tests: [{name: t, alert_rule_test: [{eval_time: 1m}]}]";
     assert_eq!(
-        run_and_collect_failures(missing),
+        run_rule_unit_tests_and_collect_failures(missing),
         [
             "an item under alert_rule_test misses required attribute alertname at eval_time 1m (in TestGroup t)"
         ]

@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 
 use model::histogram::{ResetHint, Span};
-use model::number::format_float_g as general;
+use model::number::format_float_in_go_g_format as general;
 use model::seam::{SelectRequest, SeriesData, SeriesSource};
 use model::{Failure, Histogram, Labels};
 
 use crate::sample::{Sample, SampleValue};
-use crate::templates::labels_text;
+use crate::templates::format_label_set;
 
 /// Formats a histogram in the notation of input series: `{{schema:1 count:2 buckets:[2]}}`.
 pub fn histogram_literal(h: &Histogram) -> String {
@@ -90,8 +90,8 @@ pub(super) fn format_alerts(alerts: &[(Labels, Labels)]) -> String {
         let _ = write!(
             out,
             "{comma}\n            {index}:\n              Labels:{}\n              Annotations:{}",
-            labels_text(labels),
-            labels_text(annotations)
+            format_label_set(labels),
+            format_label_set(annotations)
         );
     }
     if !alerts.is_empty() {
@@ -126,7 +126,7 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
             // Writing into a String cannot fail.
             let _ = write!(out, "\n                    {name}: {{");
             for name in names {
-                let quoted = golang::quote;
+                let quoted = golang::quote_go_string;
                 let line = match (a.get(name), b.get(name)) {
                     (Some(a), Some(b)) if a == b => format!("{}: {}", quoted(name), quoted(a)),
                     (Some(a), Some(b)) => {
@@ -162,7 +162,7 @@ pub(super) fn format_series(data: &dyn SeriesSource, request: &SelectRequest) ->
                 format!("\n{value} @[{timestamp}]")
             });
         let samples: String = samples.collect();
-        formatted.push(format!("{} =>{samples}", labels_text(&current.labels)));
+        formatted.push(format!("{} =>{samples}", format_label_set(&current.labels)));
     }
     formatted.sort();
     Ok(formatted.join("\n"))
@@ -175,16 +175,16 @@ pub(super) fn format_samples(samples: &[Sample]) -> String {
     }
     let text = |sample: &Sample| {
         let value = match &sample.value {
-            SampleValue::Float(value) => format_scientific(*value),
+            SampleValue::Float(value) => format_float_in_scientific_notation(*value),
             SampleValue::Histogram(histogram) => histogram_literal(histogram),
         };
-        format!("{} {value}", labels_text(&sample.labels))
+        format!("{} {value}", format_label_set(&sample.labels))
     };
     samples.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a float in Go's `'E'` format with the shortest exact digits: `1.5E+00`.
-fn format_scientific(value: f64) -> String {
+fn format_float_in_scientific_notation(value: f64) -> String {
     if !value.is_finite() {
         return general(value);
     }

@@ -85,14 +85,14 @@ impl Fixture {
     }
 }
 
-fn relabel_rule(configure: impl FnOnce(&mut RelabelConfig)) -> Rule {
+fn build_relabel_rule(configure: impl FnOnce(&mut RelabelConfig)) -> Rule {
     let mut config = RelabelConfig::default();
     configure(&mut config);
     Rule::new(config, NameScheme::Utf8).unwrap()
 }
 
 #[test]
-fn series_added_counts_only_uncached_series() {
+fn scrape_series_added_counts_only_series_absent_from_the_previous_scrape() {
     let mut fixture = Fixture::new(|_| ());
     let body = "# TYPE a counter\na{x=\"1\"} 1\na{x=\"2\"} 2\nb 3\n";
     assert_eq!(
@@ -120,7 +120,7 @@ fn colliding_labels_get_exported_prefix_unless_honoured() {
 }
 
 #[test]
-fn honoured_empty_label_suppresses_target_label() {
+fn empty_scraped_label_suppresses_target_label_with_honor_labels() {
     let body = "m{job=\"\",x=\"1\"} 1\n";
     let labels = |honor: bool| {
         let mut fixture = Fixture::new(|job| job.honor_labels = honor);
@@ -176,11 +176,11 @@ fn exposed_timestamps_follow_job_settings() {
 fn metric_relabelling_drops_and_renames_series() {
     let mut fixture = Fixture::new(|job| {
         job.metric_relabel = vec![
-            relabel_rule(|r| {
+            build_relabel_rule(|r| {
                 (r.source_labels, r.regex, r.action) =
                     (vec!["__name__".into()], "go_.*".into(), Action::Drop);
             }),
-            relabel_rule(|r| {
+            build_relabel_rule(|r| {
                 (r.source_labels, r.target_label, r.regex, r.replacement) =
                     (vec!["__name__".into()], "__name__".into(), "old_(.*)".into(), "new_$1".into());
             }),
@@ -193,7 +193,7 @@ fn metric_relabelling_drops_and_renames_series() {
 
     let mut fixture = Fixture::new(|job| {
         job.metric_relabel =
-            vec![relabel_rule(|r| (r.regex, r.action) = ("__name__".into(), Action::LabelDrop))];
+            vec![build_relabel_rule(|r| (r.regex, r.action) = ("__name__".into(), Action::LabelDrop))];
     });
     assert_eq!(fixture.scrape_and_format("a 1\n"), ["1/0/0 missing metric name (__name__ label)"]);
 }
@@ -337,7 +337,7 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
 }
 
 #[test]
-fn each_sample_gets_its_start_timestamp() {
+fn each_sample_of_a_scraped_protobuf_histogram_gets_its_start_timestamp() {
     let mut fixture = Fixture::new(|_| ());
     fixture.cache.begin_scrape();
     let body = encode_histogram_family(&hundred_bucket_histogram());

@@ -57,17 +57,17 @@ impl Fixture {
             let labels = Labels::from_pairs([("__name__", format!("m{number}"))]).unwrap();
             batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
         }
-        deliver_scrape(&self.manager.shared_for_tests(), target, batch, Duration::from_secs(1)).await
+        store_and_forward_scraped_samples(&self.manager.shared_scrape_state_for_tests(), target, batch, Duration::from_secs(1)).await
     }
 
     async fn end_mock_storage_outage(&self) {
         self.storage.is_down.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(self.manager.shared_for_tests().metrics.buffer_bytes.get(), 0);
+        assert_eq!(self.manager.shared_scrape_state_for_tests().metrics.buffer_bytes.get(), 0);
     }
 
     fn dropped_count(&self, reason: DropReason) -> u64 {
-        self.manager.shared_for_tests().metrics.dropped_scrapes_counter(reason).get()
+        self.manager.shared_scrape_state_for_tests().metrics.dropped_scrapes_counter(reason).get()
     }
 }
 
@@ -97,7 +97,7 @@ async fn buffered_scrapes_are_forwarded_immediately_and_stored_later_in_order() 
     );
     assert!(
         fixture.storage.stored.take_batches().is_empty()
-            && fixture.manager.shared_for_tests().metrics.write_failures.get() > 0
+            && fixture.manager.shared_scrape_state_for_tests().metrics.write_failures.get() > 0
     );
 
     fixture.end_mock_storage_outage().await;
@@ -107,12 +107,12 @@ async fn buffered_scrapes_are_forwarded_immediately_and_stored_later_in_order() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn overflow_is_counted_and_end_marker_is_kept() {
+async fn full_scrape_buffer_counts_dropped_scrapes_and_keeps_the_end_of_target_marker() {
     let fixture = Fixture::new(20_000, true);
     for timestamp in 0..50 {
         fixture.deliver_test_scrape(1, timestamp, 20).await;
     }
-    assert!(fixture.manager.shared_for_tests().metrics.buffer_bytes.get() <= 20_000);
+    assert!(fixture.manager.shared_scrape_state_for_tests().metrics.buffer_bytes.get() <= 20_000);
 
     fixture.deliver_test_scrape(1, 50, 0).await;
     assert_eq!(fixture.forwarded.take_batches().len(), 51);
@@ -141,7 +141,7 @@ async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_flushes_buffer_and_counts_unstored_scrapes() {
+async fn shutdown_flushes_the_scrape_buffer_and_counts_unstored_scrapes() {
     for (is_down, stored, dropped) in [(false, 4, 0), (true, 0, 3)] {
         let fixture = Fixture::new(1 << 20, is_down);
         fixture.storage.stored.set_next_result(Err(Failure::unavailable("no leader", Duration::ZERO)));

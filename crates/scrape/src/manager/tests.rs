@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, ok_response, text_response};
+use http_client::test_server::{Server, http_200_response, prometheus_text_format_response};
 use http_client::{Pem, Secret};
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
@@ -60,7 +60,7 @@ impl Fixture {
     }
 }
 
-fn has_sample(batch: &WriteBatch, name: &str, value: f64) -> bool {
+fn batch_contains_sample(batch: &WriteBatch, name: &str, value: f64) -> bool {
     RecordingSink::float_samples(batch)
         .iter()
         .any(|(labels, _, v)| labels.metric_name() == name && *v == value)
@@ -91,7 +91,7 @@ fn relabel_rule_with_drop_action(source: &str, regex: &str) -> Rule {
 
 #[tokio::test]
 async fn timed_targets_are_scraped_and_listed_with_their_status() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [server.host_and_port(), "dropped:1".into(), "dropped:2".into()];
     let jobs = vec![scrape_job_with_static_targets("j", &targets, |job| {
@@ -100,8 +100,8 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
     })];
     fixture.apply_scrape_job_configs(jobs.clone()).await.unwrap();
 
-    let first = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
-    let second = fixture.wait_for_scraped_batch(|b| has_sample(b, "scrape_series_added", 0.0)).await;
+    let first = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await;
+    let second = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "scrape_series_added", 0.0)).await;
     assert_eq!(first.scrape.unwrap().target, second.scrape.unwrap().target);
     assert!(second.scrape.unwrap().timestamp > first.scrape.unwrap().timestamp);
 
@@ -116,8 +116,8 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
 
     // Applying the same configuration again keeps the scrape cache, so no series counts as added.
     fixture.apply_scrape_job_configs(jobs).await.unwrap();
-    let next = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
-    assert!(has_sample(&next, "scrape_series_added", 0.0));
+    let next = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await;
+    assert!(batch_contains_sample(&next, "scrape_series_added", 0.0));
 
     fixture.manager.shutdown().await;
     assert!(fixture.apply_scrape_job_configs(Vec::new()).await.is_err());
@@ -126,8 +126,8 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
 }
 
 #[tokio::test]
-async fn a_reload_is_all_or_nothing() {
-    let server = Server::start(|_| text_response("a 1\nb 2\n")).await;
+async fn scrape_config_reload_is_all_or_nothing() {
+    let server = Server::start(|_| prometheus_text_format_response("a 1\nb 2\n")).await;
     let mut fixture = Fixture::new();
     fixture
         .apply_scrape_job_configs(vec![scrape_job_with_static_targets(
@@ -137,7 +137,7 @@ async fn a_reload_is_all_or_nothing() {
         )])
         .await
         .unwrap();
-    let target_id = fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await.scrape.unwrap().target;
+    let target_id = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await.scrape.unwrap().target;
 
     let changed = scrape_job_with_static_targets("j", &[server.host_and_port()], |job| {
         job.metric_relabel = vec![relabel_rule_with_drop_action("__name__", "a")]
@@ -146,17 +146,17 @@ async fn a_reload_is_all_or_nothing() {
         fixture.apply_scrape_job_configs(vec![changed.clone(), changed.clone()]).await.unwrap_err();
     assert!(duplicate_error.contains("found multiple scrape configs"), "{duplicate_error}");
     while fixture.batches.try_recv().is_ok() {}
-    fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await;
+    fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await;
 
     fixture.apply_scrape_job_configs(vec![changed]).await.unwrap();
-    let after = fixture.wait_for_scraped_batch(|b| has_sample(b, "b", 2.0) && !has_sample(b, "a", 1.0)).await;
+    let after = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "b", 2.0) && !batch_contains_sample(b, "a", 1.0)).await;
     assert_eq!(after.scrape.unwrap().target, target_id, "the target is the same one");
     fixture.manager.shutdown().await;
 }
 
 #[tokio::test]
 async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let ca = tempfile::tempdir().unwrap().path().join("ca.pem");
     let broken = scrape_job_with_static_targets("broken", &[server.host_and_port()], |job| {
@@ -169,8 +169,8 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
         ])
         .await
         .unwrap();
-    fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await;
-    fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 0.0)).await;
+    fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await;
+    fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 0.0)).await;
     let active = fixture.manager.active_targets();
     assert_eq!((active[0].scrape_pool.as_str(), active[0].health), ("broken", "down"));
     assert!(active[0].last_error.starts_with("unable to read CA cert file"), "{}", active[0].last_error);
@@ -179,11 +179,11 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
 
 #[tokio::test]
 async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let jobs_with = |targets: &[String]| vec![scrape_job_with_static_targets("j", targets, |_| ())];
     fixture.apply_scrape_job_configs(jobs_with(&[server.host_and_port()])).await.unwrap();
-    let id = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await.scrape.unwrap().target;
+    let id = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await.scrape.unwrap().target;
 
     // A new scrape interval starts a new scrape loop for the same target, whose series must not be
     // marked stale.
@@ -205,7 +205,7 @@ async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
 
 #[tokio::test]
 async fn too_many_targets_fail_all_scrapes_of_the_job() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [server.host_and_port(), format!("localhost:{}", server.address.port())];
     fixture
@@ -214,7 +214,7 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
         })])
         .await
         .unwrap();
-    fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 0.0) && !has_sample(b, "a", 1.0)).await;
+    fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 0.0) && !batch_contains_sample(b, "a", 1.0)).await;
     let active = fixture.manager.active_targets();
     let down = active.iter().find(|t| t.health == "down").unwrap();
     assert_eq!(down.last_error, "target_limit exceeded (number of targets: 2, limit: 1)");
@@ -223,17 +223,17 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
 
 #[tokio::test]
 async fn targets_are_discovered_over_http() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let host = server.host_and_port();
     let count = AtomicUsize::new(0);
     let discovery = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
-        0 => ok_response("text/html", "no"),
-        1..4 => ok_response(
+        0 => http_200_response("text/html", "no"),
+        1..4 => http_200_response(
             "application/json; charset=utf-8",
             format!(r#"[{{"targets": ["{host}"], "labels": {{"from": "sd"}}}}]"#),
         ),
-        4..8 => ok_response("application/json", "[broken"),
-        _ => ok_response("application/json", "[]"),
+        4..8 => http_200_response("application/json", "[broken"),
+        _ => http_200_response("application/json", "[]"),
     })
     .await;
 
@@ -248,7 +248,7 @@ async fn targets_are_discovered_over_http() {
     })];
 
     fixture.apply_scrape_job_configs(jobs).await.unwrap();
-    let batch = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
+    let batch = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await;
     assert!(RecordingSink::float_samples(&batch).iter().all(|(labels, ..)| labels.get("from") == Some("sd")));
     let discovered_labels = fixture.manager.active_targets().remove(0).discovered_labels;
     assert_eq!(

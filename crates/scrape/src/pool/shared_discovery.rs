@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use discovery::Source;
-use model::wire::decode;
+use model::wire::decode_with_version_byte;
 use model::{Code, Failure, NodeId};
 use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::target_updates::{
     self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, node_local_target_hash,
-    targets_checksum,
+    checksum_of_scrape_target_hashes,
 };
 use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::sharding::CoordinationStore;
-use crate::target::rebuild_node_local_target;
+use crate::target::rebuild_loopback_target_for_this_node;
 
 /// How long to wait for peers that are unreachable or not ready before running discovery locally.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,9 +30,10 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a request, in addition to its long-poll time.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between polls of nodes that do not have the targets yet.
+/// The interval at which this node polls peers whose service discovery has not found the targets
+/// yet.
 const NOT_READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval between polls of nodes that cannot discover the targets.
+/// The interval at which this node polls peers that cannot run service discovery for the job.
 const UNAVAILABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the shared discovery loop waits after a change before acting on it, because changes
 /// arrive in bursts.
@@ -42,10 +43,11 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 enum DiscoveryNode {
     /// The given peer runs discovery, and this node has received the targets from it.
     Peer(NodeId),
-    /// This node must run discovery, since no node with a higher preference can.
+    /// This node must run service discovery itself, since no node before it in the order of
+    /// preference can.
     Local,
-    /// The discovery node is undecided: the order of preference is not settled, or a preferred node
-    /// may be ready soon.
+    /// It is undecided which node runs service discovery: the order of preference among the nodes
+    /// is not settled, or a preferred node may be ready soon.
     Pending,
 }
 
@@ -147,9 +149,9 @@ impl Pool {
         if is_settled { DiscoveryNode::Local } else { DiscoveryNode::Pending }
     }
 
-    /// If this node has started service discovery without the full target list, fetches the list
-    /// from a node later in the order of preference, so that no target has to wait for the
-    /// discovery services.
+    /// If this node has started service discovery but lacks the full target list, fetches the list
+    /// from the peers that follow it in the order of preference for running discovery, so that
+    /// scraping need not wait for the discovery results.
     async fn fetch_initial_targets_from_peers(&self, store: &dyn CoordinationStore) {
         let order = self.discovery_nodes_by_preference(store).unwrap_or_default();
         for node in order.into_iter().skip_while(|node| *node != store.node_id()).skip(1) {
@@ -182,7 +184,7 @@ impl Pool {
             job: self.id,
             fingerprint: self.job_config_fingerprint(),
             buckets: (!is_next && state.discovery_fingerprint.is_none()).then(local_buckets),
-            checksum: targets_checksum(
+            checksum: checksum_of_scrape_target_hashes(
                 state.received.keys().copied(),
                 &self.pool_shared.job_wide_scrape_error().unwrap_or_default(),
             ),
@@ -191,8 +193,8 @@ impl Pool {
         }
     }
 
-    /// Updates this node's targets from `node`. Returns `Some(false)` if that node cannot supply
-    /// them, and `None` if it may be able to soon.
+    /// Updates this node's scrape targets from the peer `node`. Returns `Some(true)` on success,
+    /// `Some(false)` if the peer cannot supply them, and `None` if it may be able to soon.
     async fn sync_targets_from_peer(&self, store: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
         {
             let mut state = self.state.lock();
@@ -250,7 +252,7 @@ impl Pool {
             store.send_request(node, PeerRequest::Discovered.encode_with_payload(request)),
         )
         .await;
-        decode(VERSION, &response.map_err(|_| timeout_error())??)
+        decode_with_version_byte(VERSION, &response.map_err(|_| timeout_error())??)
             .ok_or_else(|| Failure::invalid("the response has an unsupported version"))
     }
 
@@ -321,8 +323,8 @@ impl Pool {
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
 
-        // Hand over the targets that other nodes own by now, so that their series are not marked
-        // stale.
+        // First hand over the scrape targets that other nodes own by now, so that removing them
+        // here does not mark their series stale.
         self.reconcile_scrape_target_ownership(state);
         self.pool_shared
             .job_wide_scrape_error
@@ -330,14 +332,14 @@ impl Pool {
 
         for discovered in node_local {
             let hash = node_local_target_hash(&discovered);
-            let target = rebuild_node_local_target(&discovered, &job);
+            let target = rebuild_loopback_target_for_this_node(&discovered, &job);
             state.received.insert(hash, target.as_ref().map(|target| target.key));
             if let Some(target) = target {
                 self.upsert_target(state, target, hash, true);
             }
         }
         for target in added {
-            let hash = target_updates::target_hash(&target);
+            let hash = target_updates::scrape_target_content_hash(&target);
             state.received.insert(hash, Some(target.key));
             self.upsert_target(state, target, hash, true);
         }
@@ -358,7 +360,7 @@ impl Pool {
         self.retain_targets(state, |key, entry| !is_obsolete(key, entry.hash));
 
         for target in removed {
-            let Some(bucket) = self.sharding_bucket_of_target(&target) else { continue };
+            let Some(bucket) = self.scrape_sharding_bucket_of_target(&target) else { continue };
             let removed_target = RemovedTarget::new(&target, bucket, now);
             state.received.insert(removed_target.hash, None);
             state.removed.push(removed_target);

@@ -21,13 +21,14 @@ use crate::target::Target;
 /// How long a removed scrape target is still reported to peers, in addition to three of its scrape
 /// intervals. The node that is responsible for scraping the target by then marks its series stale.
 const REMOVED_TARGET_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Once a discovery source has been failing for this long, peers stop relying on this node.
+/// Once a service discovery source has been failing for this long, this node stops serving the
+/// job's targets to its peers.
 const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request for the targets of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TargetsRequest {
-    /// The ID of the job whose targets are requested; see [`crate::sharding::job_id`].
+    /// The ID of the job whose targets are requested; see [`crate::sharding::scrape_job_id`].
     pub(crate) job: u64,
     /// The fingerprint of the requester's job configuration.
     pub(crate) fingerprint: u64,
@@ -35,11 +36,13 @@ pub(crate) struct TargetsRequest {
     /// requests all targets, so that the requester can take over if the node that runs service
     /// discovery is lost.
     pub(crate) buckets: Option<Vec<u16>>,
-    /// The checksum of the requester's targets.
+    /// The checksum of the scrape targets that the requesting node already has.
     pub(crate) checksum: u64,
-    /// The hashes of the requester's targets. If set, the response lists the differences.
+    /// The hashes of the scrape targets that the requesting node already has. If set, the response
+    /// lists the differences.
     pub(crate) known_hashes: Option<Vec<u64>>,
-    /// How long the response may wait for a change, in milliseconds.
+    /// How long the responding node may wait for its scrape targets to change before it responds,
+    /// in milliseconds.
     pub(crate) max_wait_ms: u64,
 }
 
@@ -71,7 +74,8 @@ pub(crate) enum TargetsResponse {
     /// The checksums of the two nodes' targets differ. The requester must send its target hashes to
     /// get the changes.
     ChecksumMismatch,
-    /// The target changes relative to the hashes that the requester sent.
+    /// The scrape targets that were added or removed, relative to the target hashes that the
+    /// requesting node sent.
     Changes(TargetChanges),
 }
 
@@ -82,8 +86,9 @@ pub(crate) struct TargetChanges {
     pub(crate) forced_error: String,
     /// The hashes of the requester's targets that the discovery node no longer has.
     pub(crate) obsolete_hashes: Vec<u64>,
-    /// The discovered labels (before relabelling) of new loopback targets. Each node builds these
-    /// targets from the labels itself.
+    /// The discovered labels (before relabelling) of new targets at loopback addresses. Such an
+    /// address means a different target on each node, so each node builds the target from the
+    /// labels itself.
     pub(crate) node_local: Vec<Labels>,
     /// The new or changed scrape targets.
     pub(crate) added: Vec<Arc<Target>>,
@@ -170,7 +175,7 @@ impl Wire for Target {
 
 /// Returns a hash that distinguishes `target` from other targets and from its earlier versions. The
 /// hash of a loopback target is the same on all nodes.
-pub(super) fn target_hash(target: &Target) -> u64 {
+pub(super) fn scrape_target_content_hash(target: &Target) -> u64 {
     if target.is_node_local {
         return node_local_target_hash(&target.discovered.lock());
     }
@@ -194,13 +199,13 @@ pub(super) struct RemovedTarget {
 impl RemovedTarget {
     pub(super) fn new(target: &Arc<Target>, bucket: u16, now: Duration) -> Self {
         let expires_at = now + 3 * target.interval + REMOVED_TARGET_GRACE_PERIOD;
-        Self { target: Arc::clone(target), bucket, hash: !target_hash(target), expires_at }
+        Self { target: Arc::clone(target), bucket, hash: !scrape_target_content_hash(target), expires_at }
     }
 }
 
 /// Returns an order-independent checksum of a node's target hashes and of `forced_error`, the error
 /// with which all scrapes of the job fail.
-pub(super) fn targets_checksum(hashes: impl Iterator<Item = u64>, forced_error: &str) -> u64 {
+pub(super) fn checksum_of_scrape_target_hashes(hashes: impl Iterator<Item = u64>, forced_error: &str) -> u64 {
     hashes.fold(xxh3_64(forced_error.as_bytes()), u64::wrapping_add)
 }
 
@@ -234,7 +239,7 @@ impl Pool {
         let hashes =
             || discovered().map(|discovered| discovered.hash).chain(removed().map(|target| target.hash));
         let forced_error = self.pool_shared.job_wide_scrape_error().unwrap_or_default();
-        if targets_checksum(hashes(), &forced_error) == request.checksum {
+        if checksum_of_scrape_target_hashes(hashes(), &forced_error) == request.checksum {
             return TargetsResponse::Unchanged;
         }
 

@@ -9,7 +9,7 @@ use model::{Labels, MetricMetadata, NodeId};
 
 use super::{ActiveTarget, DiscoveredTarget, Pool};
 use crate::sharding::Ownership;
-use crate::target::{Target, redacted_labels};
+use crate::target::{Target, redact_secrets_in_labels};
 use crate::target_loop::Health;
 
 /// The fixed cost of a scrape for balancing load between nodes, expressed as a number of samples.
@@ -23,7 +23,8 @@ impl Pool {
         self.id
     }
 
-    /// Returns the node that runs discovery on behalf of this node.
+    /// Returns the other node that runs this job's service discovery on behalf of this node, if
+    /// any.
     pub(crate) fn discovery_node(&self) -> Option<NodeId> {
         self.state.lock().discovery_node
     }
@@ -90,7 +91,8 @@ impl Pool {
         let target_load = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let samples = match state.active.get(key) {
                 Some(active) => active.health.lock().samples,
-                // The target is moving to this node.
+                // The target is being reassigned to this node, and has no measured sample count
+                // yet.
                 None if owned_buckets.target_ownership(self.id, (*bucket)?) == Ownership::Pending => None,
                 None => return None,
             };
@@ -110,7 +112,7 @@ impl Pool {
         let never_scraped = health.last_scrape_ms == 0 && health.error.is_empty();
 
         TargetStatus {
-            discovered_labels: redacted_labels(&target.discovered.lock()),
+            discovered_labels: redact_secrets_in_labels(&target.discovered.lock()),
             labels: target.labels.clone(),
             scrape_pool: self.pool_shared.name.clone(),
             global_url: self.shared.options.externally_reachable_url(&target.redacted_url()),
@@ -158,7 +160,7 @@ impl Pool {
     pub(crate) fn dropped_targets(&self) -> (Vec<TargetStatus>, usize) {
         let state = self.state.lock();
         let status = |labels: &Labels| TargetStatus {
-            discovered_labels: redacted_labels(labels),
+            discovered_labels: redact_secrets_in_labels(labels),
             scrape_pool: self.pool_shared.name.clone(),
             health: "unknown",
             ..TargetStatus::default()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::wire::decode;
+use model::wire::decode_with_version_byte;
 use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
@@ -66,8 +66,8 @@ pub(crate) async fn run_scrape_target_assigner(shared: Arc<Shared>, store: Arc<d
     }
 }
 
-/// Computes the assignment table for the current nodes, and publishes it if it has changed. Returns
-/// whether it was published.
+/// Computes the assignment of scrape targets to the current nodes, and publishes it if it has
+/// changed. Returns whether it was published.
 pub(super) async fn publish_scrape_target_assignments(
     shared: &Shared,
     store: &dyn CoordinationStore,
@@ -77,9 +77,10 @@ pub(super) async fn publish_scrape_target_assignments(
     let current_bytes = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
     // A target assignment table that cannot be decoded is replaced.
     let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
-    let Some(next) = table.reassign_buckets(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
-    // Publish with compare-and-swap: an assignment table derived from an outdated one would have
-    // ownership epochs under which storage permanently rejects scrapes.
+    let Some(next) = table.reassign_scrape_target_buckets(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
+    // Publish with compare-and-swap. An assignment derived from an outdated one would give the
+    // targets' owners outdated epochs (fencing numbers), and storage would permanently reject their
+    // scrapes.
     if !store.compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode()).await? {
         return Ok(false);
     }
@@ -87,14 +88,15 @@ pub(super) async fn publish_scrape_target_assignments(
     Ok(true)
 }
 
-/// Reads the jobs of the participating nodes: those that are reachable and have at least one job.
+/// Reads the scrape jobs of each node that takes part in scraping: those that are reachable and
+/// have at least one job.
 fn read_scrape_jobs_by_node(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
     let peers = store.reachable_nodes();
     let mut jobs_by_node = JobsByNode::new();
     for (key, value) in store.read_keys_with_prefix(JOBS_KEY_PREFIX)? {
         let node =
             key.strip_prefix(JOBS_KEY_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
-        let jobs: Option<Vec<u64>> = decode(JOBS_VERSION, &value);
+        let jobs: Option<Vec<u64>> = decode_with_version_byte(JOBS_VERSION, &value);
         if let (Some(node), Some(jobs)) = (node, jobs)
             && !jobs.is_empty()
             && peers.contains(&node)
@@ -117,7 +119,7 @@ async fn fetch_scrape_load_per_target_bucket(
                 .await
                 .ok()?
                 .ok()?;
-        decode::<BucketLoads>(crate::peer_request::VERSION, &response)
+        decode_with_version_byte::<BucketLoads>(crate::peer_request::VERSION, &response)
     });
     let responses: Vec<BucketLoads> = join_all(requests).await.into_iter().collect::<Option<_>>()?;
 

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::NodeId;
-use model::wire::{decode, encode};
-use topology::buckets::{BUCKETS, assign_target_buckets_to_nodes, preferred_node};
+use model::wire::{decode_with_version_byte, encode_with_version_byte};
+use topology::buckets::{BUCKETS, assign_target_buckets_to_nodes, preferred_scraper_for_target_bucket};
 
 /// The encoding version of the table that assigns scrape targets to nodes.
 const VERSION: u8 = 1;
@@ -21,7 +21,8 @@ pub(crate) const HANDOVER_DELAY_MS: i64 = 500;
 /// The epoch and time at which a bucket of scrape targets was assigned to its current node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OwnedSince {
-    /// The fencing epoch of the bucket, which increases with each change of owner.
+    /// The fencing epoch of a bucket of scrape targets: a number that increases with each change of
+    /// owner, so that shards can reject a former owner's scrapes.
     pub(crate) epoch: u64,
     /// The time at which the ownership begins, in milliseconds.
     pub(crate) from: i64,
@@ -30,7 +31,7 @@ pub(crate) struct OwnedSince {
 /// The job IDs of each participating node.
 pub(crate) type JobsByNode = BTreeMap<NodeId, BTreeSet<u64>>;
 
-/// The nodes that have a job; `None` if all nodes do.
+/// The nodes on which a scrape job is configured; `None` if it is configured on all nodes.
 type JobNodes<'a> = Option<&'a Vec<NodeId>>;
 
 /// The assignment of scrape targets, grouped into buckets, to the nodes that scrape them.
@@ -40,17 +41,17 @@ pub(crate) struct AssignmentTable {
     nodes: Vec<NodeId>,
     /// The node that scrapes each bucket of targets; empty before the first assignment.
     owners: Vec<NodeId>,
-    /// The epoch and time at which each bucket of targets was assigned to its node. Both also
-    /// advance if only the bucket's targets of one job move, which happens for a job that some
-    /// nodes lack.
+    /// The fencing epoch and time at which each bucket of scrape targets was assigned to its node.
+    /// Both also advance if only one job's targets in the bucket move, which happens for a job that
+    /// is not configured on all nodes.
     since: Vec<OwnedSince>,
-    /// The nodes that have each job, for the jobs that some nodes lack.
+    /// For each scrape job that is not configured on all nodes, the nodes on which it is.
     partial_jobs: BTreeMap<u64, Vec<NodeId>>,
 }
 
 impl AssignmentTable {
-    /// Returns the node that scrapes the targets of `job` in `bucket`, or `None` before the first
-    /// assignment.
+    /// Returns the node that scrapes the targets of `job` that hash to `bucket`, or `None` if no
+    /// targets have been assigned yet.
     pub(crate) fn target_owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
         self.owner_among_job_nodes(self.partial_jobs.get(&job), bucket)
     }
@@ -58,7 +59,7 @@ impl AssignmentTable {
     fn owner_among_job_nodes(&self, job_nodes: JobNodes<'_>, bucket: u16) -> Option<NodeId> {
         let owner = *self.owners.get(usize::from(bucket))?;
         match job_nodes {
-            Some(job_nodes) if !job_nodes.contains(&owner) => preferred_node(bucket, job_nodes),
+            Some(job_nodes) if !job_nodes.contains(&owner) => preferred_scraper_for_target_bucket(bucket, job_nodes),
             _ => Some(owner),
         }
     }
@@ -89,7 +90,7 @@ impl AssignmentTable {
     /// Computes the next assignment of scrape targets from the participating nodes (the keys of
     /// `jobs`) and the load of each target bucket. Returns `None` if nothing changes or no node
     /// participates.
-    pub(super) fn reassign_buckets(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
+    pub(super) fn reassign_scrape_target_buckets(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
         let nodes: Vec<NodeId> = jobs.keys().copied().collect();
         if nodes.is_empty() {
             return None;
@@ -112,7 +113,8 @@ impl AssignmentTable {
         // if the assignment table was lost.
         let newest = self.since.iter().map(|since| since.epoch).max().unwrap_or(0);
         let epoch = (newest + 1).max(now_ms.unsigned_abs());
-        // The first assignment takes effect immediately, since there are no former owners.
+        // The first assignment of scrape targets needs no handover delay, since no node has scraped
+        // them before.
         let from = if self.owners.is_empty() { now_ms } else { now_ms + HANDOVER_DELAY_MS };
         let since = vec![OwnedSince { epoch, from }; BUCKETS];
         let mut next = Self { nodes, owners, since, partial_jobs };
@@ -147,13 +149,14 @@ impl AssignmentTable {
         });
         let rows: Vec<(u16, u16)> = rows.collect();
         let times: Vec<(u64, i64)> = times.iter().map(|since| (since.epoch, since.from)).collect();
-        encode(VERSION, &((self.nodes.clone(), times), rows, self.partial_jobs.clone()))
+        encode_with_version_byte(VERSION, &((self.nodes.clone(), times), rows, self.partial_jobs.clone()))
     }
 
-    /// Decodes a table. Returns `None` if it is corrupt or has another version.
+    /// Decodes the table that assigns scrape targets to nodes. Returns `None` if it is corrupt or
+    /// has another encoding version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         type EncodedTable = ((Vec<NodeId>, Vec<(u64, i64)>), Vec<(u16, u16)>, BTreeMap<u64, Vec<NodeId>>);
-        let ((nodes, times), rows, partial_jobs): EncodedTable = decode(VERSION, bytes)?;
+        let ((nodes, times), rows, partial_jobs): EncodedTable = decode_with_version_byte(VERSION, bytes)?;
         let mut table = Self { nodes, partial_jobs, ..Self::default() };
         for (node, time) in rows {
             let (epoch, from) = *times.get(usize::from(time))?;
@@ -172,25 +175,25 @@ mod tests {
     const B: NodeId = NodeId(0xbbbb_5678);
     const C: NodeId = NodeId(0xcccc_9abc);
 
-    fn jobs_by_node(entries: &[(NodeId, &[u64])]) -> JobsByNode {
+    fn build_scrape_jobs_by_node(entries: &[(NodeId, &[u64])]) -> JobsByNode {
         entries.iter().map(|(node, jobs)| (*node, jobs.iter().copied().collect())).collect()
     }
 
-    fn owned_bucket_count(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
+    fn count_target_buckets_owned_by_node(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
         (0..BUCKETS as u16).filter(|bucket| table.target_owner(job, *bucket) == Some(node)).count()
     }
 
     #[test]
-    fn only_moved_buckets_get_a_new_epoch() {
+    fn only_reassigned_scrape_target_buckets_get_a_new_fencing_epoch() {
         let first = AssignmentTable::default()
-            .reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
+            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
             .unwrap();
         assert_eq!(first.bucket_ownership_start(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
-        assert_eq!(first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
+        assert_eq!(first.reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
 
         // The fencing epochs of reassigned buckets increase even if the clock has gone back.
         let second =
-            first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
+            first.reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
         for bucket in 0..BUCKETS as u16 {
             let moved = first.target_owner(1, bucket) != second.target_owner(1, bucket);
             assert!(!moved || second.target_owner(1, bucket) == Some(C), "buckets move only to the new node");
@@ -201,11 +204,11 @@ mod tests {
             };
             assert_eq!(second.bucket_ownership_start(bucket), Some(since));
         }
-        assert!((1200..1500).contains(&owned_bucket_count(&second, 1, C)));
+        assert!((1200..1500).contains(&count_target_buckets_owned_by_node(&second, 1, C)));
 
         assert_eq!(AssignmentTable::decode(&second.encode()), Some(second.clone()));
         assert_eq!(
-            second.reassign_buckets(&JobsByNode::new(), &[], 3000),
+            second.reassign_scrape_target_buckets(&JobsByNode::new(), &[], 3000),
             None,
             "the table is kept if no node participates"
         );
@@ -214,18 +217,19 @@ mod tests {
     }
 
     #[test]
-    fn job_is_assigned_only_to_nodes_that_have_it() {
+    fn scrape_job_is_assigned_only_to_nodes_configured_with_it() {
         let table = AssignmentTable::default()
-            .reassign_buckets(&jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
+            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
             .unwrap();
-        assert_eq!((owned_bucket_count(&table, 2, B), owned_bucket_count(&table, 3, C)), (0, BUCKETS));
-        assert!(owned_bucket_count(&table, 2, A) > 1500 && owned_bucket_count(&table, 2, C) > 1500);
+        assert_eq!((count_target_buckets_owned_by_node(&table, 2, B), count_target_buckets_owned_by_node(&table, 3, C)), (0, BUCKETS));
+        assert!(count_target_buckets_owned_by_node(&table, 2, A) > 1500 && count_target_buckets_owned_by_node(&table, 2, C) > 1500);
         assert_eq!(table.nodes_with_job(2), Some(&[A, C][..]));
         assert_eq!((table.nodes_with_job(1), table.buckets_owned_by(C).len()), (None, BUCKETS));
 
-        // Node B gains job 2. Only the buckets in which that job moves to B get a new epoch.
+        // Scrape job 2 is added to node B. Only the target buckets in which that job moves to B get
+        // a new fencing epoch.
         let next = table
-            .reassign_buckets(&jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9)
+            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9)
             .unwrap();
         for bucket in 0..BUCKETS as u16 {
             let is_new = next.bucket_ownership_start(bucket) != table.bucket_ownership_start(bucket);

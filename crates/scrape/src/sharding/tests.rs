@@ -4,7 +4,7 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, text_response};
+use http_client::test_server::{Server, prometheus_text_format_response};
 use model::seam::{
     BoxFuture, FencingToken, SampleSink, SystemClock, TargetsView as _, WriteBatch, WriteReport,
 };
@@ -228,7 +228,7 @@ impl TestCluster {
 
 #[tokio::test]
 async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
 
@@ -271,16 +271,17 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
 }
 
 #[tokio::test]
-async fn fence_is_retried_for_an_unresponsive_shard() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
 
     cluster.state.fence_fails.store(true, Ordering::Relaxed);
     let fences_before = cluster.state.fences.lock().len();
     cluster.state.set_peers(&NODES[..1]);
-    // The new owner of the targets starts scraping although it cannot fence off the former owners,
-    // since an unresponsive shard stores no samples either.
+    // The new owner of the targets starts scraping even though the shard has not confirmed that it
+    // rejects the former owners' scrapes. That is safe, because an unresponsive shard stores no
+    // samples from anyone.
     let owns_all_targets = async {
         while cluster.nodes[0].active_targets().len() < TARGETS {
             cluster.written.recv().await.expect("the scrapers run");
@@ -302,12 +303,12 @@ async fn fence_is_retried_for_an_unresponsive_shard() {
 }
 
 #[tokio::test]
-async fn epochs_never_decrease_when_assigner_reads_a_stale_table() {
-    let server = Server::start(|_| text_response("a 1\n")).await;
+async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_table() {
+    let server = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
     let state = Arc::clone(&cluster.state);
-    let shared = cluster.nodes[0].shared_for_tests();
+    let shared = cluster.nodes[0].shared_scrape_state_for_tests();
     let store = MockStore(Arc::clone(&state), NODES[0]);
     let table = || AssignmentTable::decode(&state.table.lock()[TABLE_KEY]).unwrap();
 

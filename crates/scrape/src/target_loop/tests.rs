@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use discovery::TargetGroup;
 use formats::negotiate::ScrapeProtocol;
 use http_client::test_server::{
-    self, Server, endless_response, gzip_response, ok_response, stalled_response, text_response,
+    self, Server, response_with_endless_body, response_with_gzipped_body, http_200_response, response_whose_body_never_arrives, prometheus_text_format_response,
 };
 use model::Labels;
 use model::seam::WriteBatch;
@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 use super::*;
 use crate::manager::Manager;
 use crate::options::Options;
-use crate::target::{RelabelOutcome as TargetOutcome, build_group_targets};
+use crate::target::{RelabelOutcome as TargetOutcome, build_scrape_targets_from_group};
 
 struct Fixture {
     sink: Arc<RecordingSink>,
@@ -29,14 +29,14 @@ impl Fixture {
         let mut job = JobConfig::new("j");
         configure(&mut job);
         let group = TargetGroup { targets: vec![host.into()], ..TargetGroup::default() };
-        let TargetOutcome::Kept(target) = build_group_targets(&group, &job).remove(0).ok().unwrap() else {
+        let TargetOutcome::Kept(target) = build_scrape_targets_from_group(&group, &job).remove(0).ok().unwrap() else {
             panic!("expected relabelling to keep the target")
         };
 
         let sink = Arc::new(RecordingSink::default());
         let clock = Arc::new(ManualClock::new(5000));
         let manager = Manager::new(Options::default(), sink.clone(), clock, &mut Registry::default());
-        let shared = manager.shared_for_tests();
+        let shared = manager.shared_scrape_state_for_tests();
         let pool = PoolShared::for_tests(&job, &shared);
 
         let ownership = Arc::new(OwnershipPeriod::for_node_local_target());
@@ -81,7 +81,7 @@ const REPORT_DOWN: &str = "up 0, scrape_duration_seconds, scrape_samples_scraped
 
 #[tokio::test]
 async fn successful_scrape_writes_samples_and_report() {
-    let server = Server::start(|_| text_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n")).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |job| job.scheme = "http".into());
     let batch = fixture.scrape_into_batch(7000).await;
     let floats = RecordingSink::float_samples(&batch);
@@ -118,16 +118,16 @@ async fn successful_scrape_writes_samples_and_report() {
 async fn failed_scrape_writes_only_report_series() {
     let count = AtomicUsize::new(0);
     let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
-        0 => text_response("a 1\n"),
+        0 => prometheus_text_format_response("a 1\n"),
         1 => {
-            let mut response = text_response("a 1\n");
+            let mut response = prometheus_text_format_response("a 1\n");
             *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
             response
         }
-        2 => text_response("a 1\nnot a metric line at all\n"),
-        3 => ok_response("text/html", "<html>"),
-        4 => text_response(""),
-        _ => text_response("a 1\n"),
+        2 => prometheus_text_format_response("a 1\nnot a metric line at all\n"),
+        3 => http_200_response("text/html", "<html>"),
+        4 => prometheus_text_format_response(""),
+        _ => prometheus_text_format_response("a 1\n"),
     })
     .await;
 
@@ -160,10 +160,10 @@ async fn unreachable_target_is_reported_down() {
 #[tokio::test]
 async fn endless_gzip_bomb_and_stalled_bodies_fail_the_scrape() {
     let server = Server::start(|request| match request.uri.as_str() {
-        "/endless" => endless_response(b"a 1\n"),
-        "/bomb" => gzip_response(&vec![b'#'; 8 << 20]),
-        "/stuck" => stalled_response(),
-        _ => text_response("a 1\n"),
+        "/endless" => response_with_endless_body(b"a 1\n"),
+        "/bomb" => response_with_gzipped_body(&vec![b'#'; 8 << 20]),
+        "/stuck" => response_whose_body_never_arrives(),
+        _ => prometheus_text_format_response("a 1\n"),
     })
     .await;
 
@@ -197,14 +197,15 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
     let body_size = Arc::clone(&size);
     let server = Server::start(move |_| {
         server_count.fetch_add(1, Ordering::Relaxed);
-        text_response(format!("a 1\n{}\n", "#".repeat(body_size.load(Ordering::Relaxed))))
+        prometheus_text_format_response(format!("a 1\n{}\n", "#".repeat(body_size.load(Ordering::Relaxed))))
     })
     .await;
 
     let mut fixture = Fixture::new(&server.host_and_port(), |job| job.body_size_limit = 3 << 20);
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
 
-    // The body now fits the limit, but only the ninth scrape reads it in full.
+    // The response body now fits the size limit, but the scraper backs off after an oversized one:
+    // eight more scrapes fail before the ninth reads the body in full.
     size.store(2 << 20, Ordering::Relaxed);
     for _ in 0..8 {
         assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
@@ -226,9 +227,9 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
 async fn job_settings_are_applied_to_the_request() {
     let server = Server::start(|request| {
         if request.header("accept-encoding") == "gzip" {
-            gzip_response(b"z 1\n")
+            response_with_gzipped_body(b"z 1\n")
         } else {
-            text_response("a 1\n")
+            prometheus_text_format_response("a 1\n")
         }
     })
     .await;
@@ -254,7 +255,7 @@ async fn job_settings_are_applied_to_the_request() {
 
 #[tokio::test]
 async fn exceeding_sample_limit_fails_the_scrape_but_reports_sample_counts() {
-    let server = Server::start(|_| text_response("a 1\nb 1\nc 1\n")).await;
+    let server = Server::start(|_| prometheus_text_format_response("a 1\nb 1\nc 1\n")).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |job| {
         job.sample_limit = 2;
         job.extra_scrape_metrics = true;
@@ -270,7 +271,7 @@ async fn exceeding_sample_limit_fails_the_scrape_but_reports_sample_counts() {
 #[tokio::test]
 async fn large_body_parsed_on_blocking_thread_gives_same_result() {
     let body: String = (0..20_000).map(|i| format!("m{{i=\"{i}\"}} {i}\n")).collect();
-    let server = Server::start(move |_| text_response(body.clone())).await;
+    let server = Server::start(move |_| prometheus_text_format_response(body.clone())).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     for added in [20_000.0, 0.0] {
         let floats = RecordingSink::float_samples(&fixture.scrape_into_batch(7000).await);
@@ -281,7 +282,7 @@ async fn large_body_parsed_on_blocking_thread_gives_same_result() {
 
 #[tokio::test]
 async fn fallback_protocol_applies_without_content_type() {
-    let server = Server::start(|_| ok_response("", "a 1\n")).await;
+    let server = Server::start(|_| http_200_response("", "a 1\n")).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert!(fixture.last_error().contains("blank Content-Type"));
@@ -304,9 +305,9 @@ async fn native_histograms_are_requested_and_stored() {
     let server = Server::start(|request| {
         let accepts_protobuf = request.header("accept").starts_with("application/vnd.google.protobuf;");
         if accepts_protobuf {
-            ok_response("application/vnd.google.protobuf; encoding=delimited", NATIVE_HISTOGRAM_BODY)
+            http_200_response("application/vnd.google.protobuf; encoding=delimited", NATIVE_HISTOGRAM_BODY)
         } else {
-            text_response("h_count 2\n")
+            prometheus_text_format_response("h_count 2\n")
         }
     })
     .await;
@@ -350,8 +351,8 @@ async fn native_histograms_are_requested_and_stored() {
 async fn truncated_protobuf_body_fails_the_scrape() {
     let count = AtomicUsize::new(0);
     let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
-        0 => ok_response("application/vnd.google.protobuf", NATIVE_HISTOGRAM_BODY),
-        _ => ok_response("application/vnd.google.protobuf", &NATIVE_HISTOGRAM_BODY[..20]),
+        0 => http_200_response("application/vnd.google.protobuf", NATIVE_HISTOGRAM_BODY),
+        _ => http_200_response("application/vnd.google.protobuf", &NATIVE_HISTOGRAM_BODY[..20]),
     })
     .await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
@@ -367,8 +368,8 @@ async fn truncated_protobuf_body_fails_the_scrape() {
 #[tokio::test]
 async fn rejected_samples_appear_in_target_warning() {
     let server = Server::start(|request| match request.uri.as_str() {
-        "/twice" => text_response("a 1\na 2\nb 3\n"),
-        _ => text_response("a 1\n"),
+        "/twice" => prometheus_text_format_response("a 1\na 2\nb 3\n"),
+        _ => prometheus_text_format_response("a 1\n"),
     })
     .await;
     let warning = |fixture: &Fixture| fixture.scraper.health.lock().warning.clone();

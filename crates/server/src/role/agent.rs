@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use query::Frontend;
 
 use super::no_store::NoStore;
-use super::node::{Signals, api_settings, query_config, scrape_external_url, self_scrape_metrics, url_path};
+use super::node::{Signals, api_settings, query_config_from_flags, external_url_for_targets_page, self_scrape_metrics, url_path};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
 use super::start;
@@ -81,14 +81,14 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         tenant: settings.default_tenant.clone(),
         // Different agents scrape at different offsets, and each keeps its offsets across restarts.
         offset_seed: scrape::Options::seed_from_node_name(&super::alerting::external_url(&flags)),
-        external_url: scrape_external_url(&flags),
+        external_url: external_url_for_targets_page(&flags),
         type_and_unit_labels: settings.type_and_unit_labels,
         ..scrape::Options::default()
     };
     let scraper =
         Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
 
-    let mut queries = query_config(&flags, enabled);
+    let mut queries = query_config_from_flags(&flags, enabled);
     queries.active_file = None;
     let frontend = Frontend::new(Arc::new(NoStore::Agent), queries, Arc::clone(&clock), &mut registry);
     let operator = Operator::new(&operator::SCRAPE_KINDS, scraper.discovery_context().clone(), &mut registry);

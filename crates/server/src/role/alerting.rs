@@ -158,7 +158,7 @@ impl Alerting {
         &self,
         loaded: &LoadedConfig,
     ) -> Result<PreparedAlerting, String> {
-        let (config, templates) = config::alertmanager::load_config_from_sources(
+        let (config, templates) = config::alertmanager::load_alertmanager_config_with_cached_files(
             &loaded.sources,
             loaded.isobar.alertmanager_file.as_deref(),
             &loaded.alerting_parts,
@@ -206,7 +206,7 @@ impl Alerting {
     pub(super) async fn serve_alerts_from_local_replica(&self) -> Result<(), Failure> {
         let coordinator = self.coordinator.clone();
         let read = move || {
-            let records = coordinator.scan_prefix(state_store::PREFIX)?.into_iter();
+            let records = coordinator.list_entries_with_key_prefix(state_store::PREFIX)?.into_iter();
             Ok::<_, Failure>(
                 records.map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value)).collect(),
             )

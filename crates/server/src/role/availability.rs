@@ -98,7 +98,7 @@ impl Availability {
             local_spans: Mutex::default(),
             peer_spans: tokio::sync::Mutex::default(),
         });
-        replication.coordinator().register_handler(HANDLER_NAME, Arc::clone(&availability) as _);
+        replication.coordinator().register_peer_request_handler(HANDLER_NAME, Arc::clone(&availability) as _);
         tokio::spawn(Arc::clone(&availability).poll_ingestion_availability(notifications));
         availability
     }

@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use query::{Frontend, LocalCluster, Regions, Tenancy};
 
 use super::no_store::NoStore;
-use super::node::{Signals, api_settings, query_config, url_path};
+use super::node::{Signals, api_settings, query_config_from_flags, url_path};
 use super::standalone::{self, Components, Mode};
 use super::start;
 
@@ -49,13 +49,14 @@ pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
     let signals = Signals::install_handlers()?;
     let mut registry = Registry::default();
     let store = || Arc::new(NoStore::Frontend);
-    let queries = query::Config { active_file: None, ..query_config(&flags, startup.enabled) };
+    let queries = query::Config { active_file: None, ..query_config_from_flags(&flags, startup.enabled) };
     let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
     let local = LocalCluster { name: None, id: Arc::new(|| None) };
     let tenancy = Tenancy { is_enabled: settings.tenancy_enabled, default: settings.default_tenant.clone() };
     let regions = Regions::new(store(), local, tenancy, frontend.config(), &clock, &mut registry);
 
-    // The scraper gets no jobs, so the frontend lists no targets of its own.
+    // A standalone query frontend scrapes nothing: its scrape manager gets no jobs, so it lists no
+    // targets of its own.
     let scraper = Arc::new(scrape::Manager::new(
         scrape::Options::default(),
         store(),

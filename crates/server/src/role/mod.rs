@@ -73,8 +73,8 @@ pub fn run_server(flags: ServeFlags) -> anyhow::Result<()> {
         runtime.block_on(node::run_node(flags, roles))
     };
 
-    // Evaluations that are still on the blocking pool have been cancelled, so there is no need to
-    // wait for them.
+    // Do not wait for Tokio's blocking threads: the evaluations that still run on them have been
+    // cancelled.
     runtime.shutdown_background();
     match result? {
         node::ExitReason::Stopped => Ok(()),

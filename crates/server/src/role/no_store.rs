@@ -41,7 +41,8 @@ impl SampleSink for NoStore {
 }
 
 impl ShardReader for NoStore {
-    /// Returns one shard, so that every query reaches `snapshot` and is rejected there.
+    /// Returns a dummy shard, so that every query tries to take a `snapshot` of it and is rejected
+    /// there.
     fn shards_for_selector(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }

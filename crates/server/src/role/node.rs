@@ -118,7 +118,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         roles.store || flags.cluster.statefulset.is_none(),
         "--cluster.statefulset needs the role `store`"
     );
-    let statefulset = open_statefulset(&mut flags.cluster, &mut registry).await?;
+    let statefulset = connect_to_kubernetes_statefulset(&mut flags.cluster, &mut registry).await?;
     let peering = super::peering::bind_peer_port(&flags).await?;
     let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
 
@@ -126,7 +126,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let signals = Signals::install_handlers()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
 
-    let queries = query_config(&flags, enabled);
+    let queries = query_config_from_flags(&flags, enabled);
     tokio::spawn(queries.memory.clone().watch_memory_pressure());
     let query_memory = queries.memory.clone();
     let limiter = Limiter::start_limiter(
@@ -186,7 +186,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         forward: Some(remote_write.remote_write_only_sink()),
         tenant: settings.default_tenant.clone(),
         offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
-        external_url: scrape_external_url(&flags),
+        external_url: external_url_for_targets_page(&flags),
         type_and_unit_labels,
         ..scrape::Options::default()
     };
@@ -217,8 +217,8 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
             Arc::clone(&notifications),
         ),
         restore_guard: Arc::clone(&restore_guard),
-        may_alert: config_comparison.watch_alerting_eligibility(),
-        suspended: config_comparison.watch_suspended(),
+        may_alert: config_comparison.watch_alerting_lease_eligibility(),
+        suspended: config_comparison.watch_scrape_and_rule_suspension(),
         rules_unassigned: config_comparison.watch_rules_unassigned(),
     };
 
@@ -248,7 +248,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         backups: BackupScheduler::new(
             Arc::clone(&replication),
             roles.store,
-            config::backup::load_destination,
+            config::backup::load_backup_destination,
             Arc::clone(&clock),
             &mut registry,
         ),
@@ -269,7 +269,7 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
 
 /// Returns the StatefulSet that `flags` name, if any. Its size replaces
 /// `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
-async fn open_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<StatefulSet>> {
+async fn connect_to_kubernetes_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<StatefulSet>> {
     let options = flags.statefulset.clone().map(|(namespace, name)| StatefulSetOptions {
         namespace,
         name,
@@ -277,7 +277,7 @@ async fn open_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> 
         kubeconfig: flags.kubeconfig.clone(),
         bootstrap_expect: flags.bootstrap_expect,
     });
-    let Some(set) = StatefulSet::open(options, registry).await? else { return Ok(None) };
+    let Some(set) = StatefulSet::from_options_and_register_metrics(options, registry).await? else { return Ok(None) };
 
     flags.bootstrap_expect = set.bootstrap_expect();
     if set.is_sole_bootstrap_node() {
@@ -313,8 +313,8 @@ async fn serve_until_exit(
 
     let started = async {
         tokio::select! {
-            () = wait_until_caught_up(replication) => {}
-            never = rules.enable_quorum_alert_on_slow_start(&node.current, &node.scraper) => match never {},
+            () = wait_until_raft_groups_catch_up(replication) => {}
+            never = rules.enable_quorum_loss_alert_if_startup_is_slow(&node.current, &node.scraper) => match never {},
         }
         node.config_comparison.publish_tenancy_settings_at_startup().await;
         node.apply_config_at_startup().await?;
@@ -363,7 +363,7 @@ async fn serve_until_exit(
 /// Waits, logging the progress, until this node belongs to a cluster and each of its groups either
 /// accepts reads and writes or has failed to start. A failed group is named in the log and in each
 /// request that needs it; the other groups keep serving.
-async fn wait_until_caught_up(replication: &Replication) {
+async fn wait_until_raft_groups_catch_up(replication: &Replication) {
     while !replication.wait_caught_up(Duration::from_secs(2)).await {
         let progress = replication.startup_progress();
         if progress.waiting_reason.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
@@ -524,7 +524,7 @@ pub(super) fn self_scrape_metrics(registry: &Arc<OnceLock<Arc<Registry>>>) -> sc
 
 /// Returns `--web.external-url` in the form needed for links on the targets page, or `None` if it
 /// is unset or has no scheme.
-pub(super) fn scrape_external_url(flags: &ServeFlags) -> Option<scrape::ExternalUrl> {
+pub(super) fn external_url_for_targets_page(flags: &ServeFlags) -> Option<scrape::ExternalUrl> {
     let (scheme, rest) = flags.external_url.split_once("://")?;
     let host = rest.split('/').next().unwrap_or(rest).to_owned();
     let own_port = flags.listen.first().map_or(9090, SocketAddr::port);
@@ -602,7 +602,7 @@ fn replication_config(
     Ok(config)
 }
 
-pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
+pub(super) fn query_config_from_flags(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
     let sizes = flags.sizes.resolve_sizes();
     query::Config {
         memory: query::QueryMemory::new(
@@ -629,7 +629,7 @@ pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeature
 }
 
 /// Returns the runtime information that is constant for the lifetime of the process.
-pub(super) fn process_info(start_ms: i64) -> RuntimeInfo {
+pub(super) fn collect_process_runtime_info(start_ms: i64) -> RuntimeInfo {
     RuntimeInfo {
         start_ms,
         working_dir: std::env::current_dir().map_or(String::new(), |d| d.display().to_string()),
@@ -651,10 +651,10 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("config.auto-reload-interval", duration(flags.auto_reload_interval)),
         ("storage.tsdb.path", flags.data_dir.display().to_string()),
         ("storage.tsdb.retention.time", duration(flags.retention.unwrap_or(Millis(0)))),
-        ("storage.tsdb.retention.size", model::size::format(flags.retention_size.map_or(0, |bytes| bytes.0))),
+        ("storage.tsdb.retention.size", model::size::format_byte_size(flags.retention_size.map_or(0, |bytes| bytes.0))),
         ("storage.agent.path", flags.agent_dir.display().to_string()),
         ("storage.agent.retention.max-time", duration(flags.queue_age)),
-        ("storage.agent.retention.size", model::size::format(flags.queue_size.0)),
+        ("storage.agent.retention.size", model::size::format_byte_size(flags.queue_size.0)),
         ("storage.min-free", flags.min_free.0.to_string()),
         ("storage.scrub-interval", duration(flags.scrub_interval)),
         ("storage.format", flags.storage_format.to_string()),
@@ -669,7 +669,7 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("web.enable-admin-api", flags.enable_admin_api.to_string()),
         ("web.cors.origin", flags.cors_origin.clone()),
         ("web.max-connections", flags.max_connections.to_string()),
-        ("web.max-write-request-size", model::size::format(flags.max_write_size.0)),
+        ("web.max-write-request-size", model::size::format_byte_size(flags.max_write_size.0)),
         ("web.read-timeout", duration(flags.read_timeout)),
         ("enable-feature", flags.features.join(",")),
         ("query.timeout", duration(flags.query_timeout)),

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn non_loopback_address_requires_a_secret_and_tls_or_the_insecure_flag() {
+    fn non_loopback_peer_address_requires_a_secret_and_tls_or_the_insecure_flag() {
         assert!(check_peer_security(&parse_cluster_flags(&[])).is_ok());
         let public = "--cluster.listen-address=0.0.0.0:9095";
         let error_for =

@@ -142,7 +142,7 @@ impl ProcessStats {
             // Linux platform.
             cpu_seconds: (field(11) + field(12)) as f64 / 100.0,
             resident_bytes: resident_kib.unwrap_or(0) * 1024,
-            allocated_bytes: allocated_bytes(),
+            allocated_bytes: jemalloc_allocated_bytes(),
             virtual_bytes: field(20),
             threads: field(17),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |d| d.count() as u64),
@@ -153,7 +153,7 @@ impl ProcessStats {
 
 /// Returns the bytes that the process has allocated and not freed, or 0 if jemalloc does not report
 /// them.
-fn allocated_bytes() -> u64 {
+fn jemalloc_allocated_bytes() -> u64 {
     // jemalloc caches its statistics until the epoch is advanced.
     let allocated =
         tikv_jemalloc_ctl::epoch::advance().and_then(|_| tikv_jemalloc_ctl::stats::allocated::read());

@@ -44,7 +44,7 @@ impl RemoteWriteRole {
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        http_client::auth::register_metrics(registry);
+        http_client::auth::register_credential_failure_metric(registry);
         let is_standalone = cluster.is_none();
         let limits = Limits {
             dir,
@@ -54,7 +54,8 @@ impl RemoteWriteRole {
         };
         let peer_cluster = cluster.map(|cluster| Arc::new(peers::ClusterPeers::new(cluster)) as _);
 
-        // Use the cluster's clock, because nodes compare the times at which they received samples.
+        // The remote write queue uses the cluster-wide clock, because nodes compare with each other
+        // the times at which they received samples.
         let queue_clock = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.cluster_wall_clock());
         let remote = RemoteWriter::new(limits, peer_cluster, queue_clock, registry);
         if let Some(cluster) = cluster {

@@ -151,14 +151,14 @@ impl RestoreGuard {
     /// `is_complete` is false, groups may be missing, so this node does not release the
     /// notifications held after a restore.
     pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64, is_complete: bool) {
-        self.hold.write().set_rules(groups, scrape_interval);
+        self.hold.write().compute_hold_delays_from_alerting_rules(groups, scrape_interval);
         self.has_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
-    /// Periodically records the tenants whose samples arrive again after a restore, and shows the
-    /// restrictions as web UI banners. Only a node that `evaluates_rules` has the full list of
-    /// tenants to wait for, so only such a node stops holding notifications once the last tenant
-    /// has resumed.
+    /// Periodically records the tenants whose samples arrive again after a restore from a backup,
+    /// and shows a web UI banner during a restore drill or while notifications are held back. Only
+    /// a node that `evaluates_rules` has the full list of tenants to wait for, so only such a node
+    /// stops holding notifications once the last tenant has resumed.
     pub(super) async fn monitor_restored_cluster(
         &self,
         replication: &Arc<Replication>,
@@ -168,7 +168,7 @@ impl RestoreGuard {
         loop {
             let mode = self.restore_mode();
             let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL_BANNER } else { HOLD_BANNER });
-            if replication.set_cluster_status_note("restore", note) {
+            if replication.set_cluster_status_message("restore", note) {
                 tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
             }
             banners.replace_banners_of_topic(
@@ -206,7 +206,7 @@ impl RestoreGuard {
             Some((tenant, String::from_utf8(time).ok()?.parse().ok()?))
         };
         let resumed_at: BTreeMap<TenantId, i64> =
-            coordinator.scan_prefix(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
+            coordinator.list_entries_with_key_prefix(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
         let mut unrecorded = self.first_write_times.lock().clone();
         unrecorded.retain(|tenant, _| !resumed_at.contains_key(tenant));
         self.hold.write().resumed_at = resumed_at;

@@ -41,7 +41,7 @@ impl ScrapeCoordination {
     /// other nodes.
     pub(super) fn join_distributed_scraping(&self, scraper: &Arc<scrape::Manager>) {
         self.lease.get_or_init(|| {
-            self.coordinator.register_handler(LEASE_NAME, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
+            self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
             self.coordinator.offer_to_hold_lease(LEASE_NAME)
         });
     }
@@ -84,7 +84,7 @@ impl scrape::CoordinationStore for ScrapeCoordination {
     }
 
     fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.coordinator.scan_prefix(&scrape_coordination_key(prefix))?;
+        let pairs = self.coordinator.list_entries_with_key_prefix(&scrape_coordination_key(prefix))?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
     }

@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::no_store::NoStore;
-use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, process_info};
+use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, collect_process_runtime_info};
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};
 use super::{systemd, web};
@@ -28,7 +28,8 @@ pub(super) trait Mode: Send + Sync + 'static {
     const STORE: NoStore;
     const NAME: &str;
 
-    /// Checks a configuration, calls `reload_web`, and applies the configuration.
+    /// Validates the configuration `loaded`, calls `reload_web` to reload the web configuration,
+    /// and then applies `loaded`.
     fn apply_config(
         &self,
         loaded: &mut LoadedConfig,
@@ -40,7 +41,7 @@ pub(super) trait Mode: Send + Sync + 'static {
     }
 }
 
-/// The components behind the HTTP API.
+/// The components that serve the HTTP API of an agent or a standalone query frontend.
 pub(super) struct Components {
     pub(super) settings: api::Settings,
     pub(super) frontend: query::Frontend,
@@ -91,7 +92,8 @@ impl<M: Mode> Standalone<M> {
         Ok(())
     }
 
-    /// Handles reloads until the process receives a request to stop.
+    /// Reloads the configuration whenever that is triggered, until the process receives a request
+    /// to stop.
     async fn reload_until_stopped(
         &self,
         mut signals: Signals,
@@ -103,7 +105,7 @@ impl<M: Mode> Standalone<M> {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_on_change(file, initial_fingerprint, interval, || self.reload_config()).await;
+                config::reload_config_on_change(file, initial_fingerprint, interval, || self.reload_config()).await;
             }
             std::future::pending::<()>().await;
         };
@@ -162,7 +164,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         },
     }));
     let registry = Arc::new(registry);
-    // Setting the final registry cannot fail, because the cell is set only here.
+    // Storing the completed metrics registry cannot fail, because its `OnceLock` is set only here.
     let _ = final_registry.set(Arc::clone(&registry));
 
     let stop = CancellationToken::new();
@@ -184,13 +186,13 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         settings,
         build: super::build_info(),
         flags: flag_values(&flags),
-        inactive_settings: build_active_config_callback(&running, |loaded| loaded.inactive_keys.clone()),
-        config_text: build_active_config_callback(&running, |loaded| loaded.to_yaml().to_owned()),
+        inactive_settings: build_getter_on_active_config(&running, |loaded| loaded.inactive_keys.clone()),
+        config_text: build_getter_on_active_config(&running, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let running = Arc::clone(&running);
             Arc::new(move |pool| running.current.load().scrape_job_yaml(pool).map(str::to_owned))
         },
-        external_labels: build_active_config_callback(&running, external_labels),
+        external_labels: build_getter_on_active_config(&running, external_labels),
         web: Arc::clone(&web),
         notifications: Arc::clone(&running.notifications),
         read_permits: start::remote_read_permits(&flags),
@@ -200,20 +202,20 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         recent_queries: Arc::default(),
         recover: None,
         usage: None,
-        ui: Some(super::ui::new_web_ui_content_provider(build_active_config_callback(&running, |loaded| {
+        ui: Some(super::ui::new_web_ui_content_provider(build_getter_on_active_config(&running, |loaded| {
             loaded.isobar.ui.clone()
         }))),
         otlp_settings: {
             let type_and_unit_labels = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            build_active_config_callback(&running, move |loaded| {
+            build_getter_on_active_config(&running, move |loaded| {
                 let otlp = loaded.otlp.clone();
                 Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
         },
         runtime_info: {
             let running = Arc::clone(&running);
-            let process = process_info(start_ms);
+            let process = collect_process_runtime_info(start_ms);
             Arc::new(move || {
                 let (reload_success, last_config_ms) = running.reload_state.last_reload_status();
                 RuntimeInfo {
@@ -261,7 +263,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
 }
 
 /// Returns a callback that applies `read` to the active configuration.
-fn build_active_config_callback<T>(
+fn build_getter_on_active_config<T>(
     running: &Arc<Standalone<impl Mode>>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {

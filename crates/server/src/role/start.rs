@@ -39,7 +39,7 @@ pub(super) fn load_config(
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     match flags.config_path() {
-        Some(file) => config::load_from_sources(sources, &file, &env).map(|mut loaded| {
+        Some(file) => config::load_config_using_cached_files(sources, &file, &env).map(|mut loaded| {
             let old = &flags.file_values;
             let new = &loaded.isobar.flags;
             let changed: BTreeSet<_> =
@@ -63,7 +63,7 @@ pub(super) fn load_config(
 /// enable.
 pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Startup> {
     process::configure_allocators();
-    let (enabled, warnings) = features::parse_feature_names(&flags.features);
+    let (enabled, warnings) = features::parse_feature_flags(&flags.features);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -72,7 +72,7 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
     let mut listeners = Vec::new();
     for address in &flags.listen {
         listeners
-            .push(api::listen::bind_listener(*address).with_context(|| format!("listening on {address}"))?);
+            .push(api::listen::bind_tcp_listener(*address).with_context(|| format!("listening on {address}"))?);
     }
     flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     log_startup_summary(flags, &web);
@@ -136,7 +136,8 @@ fn log_startup_summary(flags: &ServeFlags, web: &WebSource) {
     tracing::info!(version = cli::VERSION, config_file, data_dir = %data_dir.display(), url, "starting Isobar");
 }
 
-/// Serves HTTP until `drained` is cancelled, and watches the files of the web configuration.
+/// Serves HTTP until the cancellation token `drained` fires, and watches the files of the web
+/// configuration.
 pub(super) fn spawn_http_server(
     listeners: Vec<TcpListener>,
     state: ApiState,

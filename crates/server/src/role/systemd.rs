@@ -8,12 +8,12 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Sends `state`, such as `READY=1`, to the service manager if there is one.
 pub(super) fn notify_service_manager(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    if let Err(error) = send_to_socket(socket.as_bytes(), state) {
+    if let Err(error) = send_state_to_systemd_socket(socket.as_bytes(), state) {
         tracing::warn!(%error, %state, "failed to notify the service manager");
     }
 }
 
-fn send_to_socket(socket: &[u8], state: &str) -> io::Result<()> {
+fn send_state_to_systemd_socket(socket: &[u8], state: &str) -> io::Result<()> {
     // A leading @ denotes an abstract socket instead of a file.
     let address = match socket.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -39,12 +39,12 @@ mod tests {
             (path.as_os_str().as_bytes().to_vec(), path_listener),
             (format!("@{name}").into_bytes(), abstract_listener),
         ] {
-            send_to_socket(&socket, "READY=1").unwrap();
+            send_state_to_systemd_socket(&socket, "READY=1").unwrap();
             let mut buffer = [0; 16];
             let length = listener.recv(&mut buffer).unwrap();
             assert_eq!(&buffer[..length], b"READY=1");
         }
 
-        assert!(send_to_socket(b"/nowhere/notify", "READY=1").is_err());
+        assert!(send_state_to_systemd_socket(b"/nowhere/notify", "READY=1").is_err());
     }
 }

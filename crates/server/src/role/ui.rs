@@ -41,7 +41,7 @@ impl UiSource for Ui {
     }
 
     fn documentation_page(&self, page: &str) -> Option<&'static str> {
-        web_ui::find_manual_page(page)
+        web_ui::find_documentation_page_markdown(page)
     }
 
     fn load_dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>> {

@@ -43,7 +43,7 @@ pub(super) fn reload_web_config(file: Option<&Path>, web: &WebSource) -> Result<
 /// The modification time, size and inode of a file, which reveal a change without reading it.
 type FileFingerprint = Option<(SystemTime, u64, u64)>;
 
-fn file_fingerprints(file: &Path) -> Vec<(PathBuf, FileFingerprint)> {
+fn web_config_file_fingerprints(file: &Path) -> Vec<(PathBuf, FileFingerprint)> {
     use std::os::unix::fs::MetadataExt as _;
     let fingerprint = |path: &PathBuf| {
         let metadata = std::fs::metadata(path).ok()?;
@@ -68,7 +68,7 @@ pub(super) async fn watch_web_config_files(file: PathBuf, web: WebSource, stop: 
         let source = Arc::clone(&web);
         let before = last_seen.take();
         let check = tokio::task::spawn_blocking(move || {
-            let current = file_fingerprints(&path);
+            let current = web_config_file_fingerprints(&path);
             if before.is_some_and(|before| before != current) {
                 match reload_web_config(Some(&path), &source) {
                     Ok(_) => tracing::info!(file = %path.display(), "web configuration loaded"),

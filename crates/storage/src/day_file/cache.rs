@@ -34,8 +34,9 @@ impl LoadedIndex {
     }
 }
 
-/// A cache key: the owner, which is a day file's hash or an id from [`DayCache::new_owner_id`], and
-/// the number of a block or index within it. The value of a key never changes.
+/// A key of the caches for past days' data: a day file's hash (or an id from
+/// [`DayCache::new_owner_id`]), and the number of a block or label index within it. The value of a
+/// key never changes.
 type PartKey = (u128, u64);
 type SizedValue = (Arc<dyn Any + Send + Sync>, usize);
 
@@ -106,8 +107,8 @@ impl DayCache {
         })
     }
 
-    /// Returns a unique cache key prefix for indexes that are stored in the database and so have no
-    /// file hash.
+    /// Returns a unique cache key prefix for label indexes that are stored in the database, and so
+    /// have no day file whose hash could serve as the prefix.
     pub(crate) fn new_owner_id(&self) -> u128 {
         self.next_owner_id.fetch_add(1, Ordering::Relaxed).into()
     }

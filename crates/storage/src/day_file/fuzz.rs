@@ -13,7 +13,7 @@ pub fn fuzz_decoders(data: &[u8]) {
     let block = encode_checksummed_record(VERSION, data);
     let _ = layout::FileDirectory::decode(&block, 145);
     let _ = layout::RecordBlock::decode(&block, 0..3);
-    let _ = layout::decode_table_page(data);
+    let _ = layout::decode_series_table_page(data);
 
     let mut windows = Windows::new((4000, 22_000), 9000, 7000).expect("the windows are valid");
     for is_increase in [false, true] {

@@ -10,7 +10,8 @@ use crate::codec::{
     DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint, put_varint,
 };
 
-/// The number of series in a page of the series table.
+/// The number of series in one page of a day file's series table, which maps each series to the
+/// record with its samples.
 pub(super) const PAGE_SERIES: usize = 1024;
 /// The size in bytes of the trailer at the end of the file, which locates the directory.
 pub(super) const TRAILER_BYTES: usize = 21;
@@ -18,8 +19,9 @@ const MAGIC: &[u8] = b"ISOBDAY\n";
 /// The maximum compression ratio, which bounds a reader's allocation for a block.
 const MAX_COMPRESSION_RATIO: usize = 4096;
 
-/// Encodes `contents` as a block, compressed if that saves enough to pay for decompression.
-pub(super) fn encode_block(contents: &[u8]) -> Vec<u8> {
+/// Encodes `contents` as a checksummed block of a day file. It is compressed only if that saves
+/// enough space to justify the cost of decompression.
+pub(super) fn encode_compressed_checksummed_block(contents: &[u8]) -> Vec<u8> {
     let frame = zstd::compress(contents, contents.len() - contents.len() / 32);
     let frame = frame.filter(|frame| contents.len() <= frame.len() * MAX_COMPRESSION_RATIO);
     let mut body = Vec::with_capacity(contents.len() + 8);
@@ -28,7 +30,7 @@ pub(super) fn encode_block(contents: &[u8]) -> Vec<u8> {
     encode_checksummed_record(VERSION, &body)
 }
 
-pub(super) fn decode_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
+pub(super) fn decode_compressed_checksummed_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut reader = Reader::new(decode_checksummed_record(VERSION, block)?);
     let contents = match reader.read_varint()? as usize {
         0 => Some(reader.remaining_bytes().to_vec()),
@@ -40,11 +42,11 @@ pub(super) fn decode_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
     contents.ok_or_else(|| reader.invalid_field("compressed block"))
 }
 
-pub(super) fn encode_trailer(directory_offset: u64) -> Vec<u8> {
+pub(super) fn encode_day_file_trailer(directory_offset: u64) -> Vec<u8> {
     encode_checksummed_record(VERSION, &[&directory_offset.to_le_bytes(), MAGIC].concat())
 }
 
-pub(super) fn decode_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
+pub(super) fn decode_day_file_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
     let mut reader = Reader::new(decode_checksummed_record(VERSION, trailer)?);
     let offset = reader.read_u64()?;
     if reader.remaining_bytes() == MAGIC { Ok(offset) } else { Err(reader.invalid_field("magic number")) }
@@ -60,7 +62,7 @@ pub(super) struct RecordBlock {
 
 impl RecordBlock {
     pub(super) fn decode(block: &[u8], record_numbers: Range<u32>) -> Result<Self, DecodeError> {
-        let contents = decode_block(block)?;
+        let contents = decode_compressed_checksummed_block(block)?;
         let mut reader = Reader::new(&contents);
         let mut records = Vec::new();
         for _ in record_numbers.clone() {
@@ -93,7 +95,7 @@ pub(super) struct TableEntry {
     pub(super) record: u32,
 }
 
-pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
+pub(super) fn encode_series_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
     let mut out = Vec::new();
     let mut previous = [0; 4];
     for TableEntry { location: (source, slot, reference), record } in entries {
@@ -107,7 +109,7 @@ pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Ve
     out
 }
 
-pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, DecodeError> {
+pub(super) fn decode_series_table_page(record: &[u8]) -> Result<Vec<TableEntry>, DecodeError> {
     let mut reader = Reader::new(record);
     let mut numbers = [0i64; 4];
     let mut entries = Vec::with_capacity(PAGE_SERIES.min(record.len() / 4));
@@ -188,13 +190,13 @@ impl FileDirectory {
             put_signed_varint(&mut out, tenant.min_time);
         }
 
-        encode_block(&out)
+        encode_compressed_checksummed_block(&out)
     }
 
     /// Decodes the block directory of a day file. `offset` is the position in the file at which the
     /// directory begins.
     pub(super) fn decode(block: &[u8], offset: u64) -> Result<Self, DecodeError> {
-        let contents = decode_block(block)?;
+        let contents = decode_compressed_checksummed_block(block)?;
         let mut reader = Reader::new(&contents);
         let mut directory = Self {
             shard: reader.read_varint32("shard")?,

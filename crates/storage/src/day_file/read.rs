@@ -14,8 +14,8 @@ use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record};
 use crate::index::{SealedIndex, SeriesIndex as _};
 
-/// The cache key of a day file's block directory. Blocks and indexes are keyed by the number of
-/// their first record.
+/// The key under which a day file's directory of blocks is cached. It cannot collide with the
+/// file's cached blocks and label indexes, which are keyed by the number of their first record.
 const DIRECTORY_KEY: u64 = u64::MAX;
 /// The maximum number of blocks to read ahead.
 const MAX_READAHEAD_BLOCKS: usize = 16;
@@ -23,7 +23,7 @@ const MAX_READAHEAD_BLOCKS: usize = 16;
 impl DayFile {
     fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
         let end = self.record.id.size.saturating_sub(TRAILER_BYTES as u64);
-        let offset = layout::decode_trailer(&self.read_at(end, TRAILER_BYTES, 0)?)
+        let offset = layout::decode_day_file_trailer(&self.read_at(end, TRAILER_BYTES, 0)?)
             .map_err(|error| self.report_corruption(&error))?;
         let block = self.read_at(offset, end.saturating_sub(offset) as usize, 0)?;
         FileDirectory::decode(&block, offset)
@@ -196,11 +196,12 @@ pub(crate) struct DayReader {
     pub(crate) file: Arc<DayFile>,
     directory: Arc<FileDirectory>,
     page: Option<(usize, Arc<Vec<TableEntry>>)>,
-    /// A range of series locations that the day file is known not to contain. It saves lookups,
-    /// because under churn most series of a long query are absent from most days.
+    /// A range of series that the day file (the samples of one day) is known not to contain. It
+    /// saves lookups, because under series churn most series of a long query are absent from most
+    /// days.
     absent: Range<SeriesLocation>,
-    /// The position after the last series found, within the loaded page of the day file's series
-    /// table. The next lookup tries it first.
+    /// The position after the series that was last found in the loaded part of the day file's
+    /// series table. Series are mostly read in order, so the next lookup tries it first.
     next_position: usize,
     series_cursor: BlockCursor,
     timeline_cursor: BlockCursor,
@@ -237,7 +238,7 @@ impl DayReader {
             let entries =
                 file.shard.cache.blocks.get_or_load((file.record.id.hash, record.into()), || {
                     let entries =
-                        layout::decode_table_page(&file.read_single_record_block(directory, record)?);
+                        layout::decode_series_table_page(&file.read_single_record_block(directory, record)?);
                     let entries = entries.map_err(|error| file.report_corruption(&error))?;
                     let bytes = size_of_val(&*entries);
                     Ok((entries, bytes))
@@ -372,8 +373,8 @@ impl DayReader {
 #[derive(Debug)]
 pub(crate) struct SeriesScan {
     reader: DayReader,
-    /// The label indexes with their tenant numbers. The index of the last returned series comes
-    /// first.
+    /// The day file's label index of each tenant, with the tenant's number. The index that holds
+    /// the most recently returned series comes first.
     indexes: Vec<(u32, Arc<LoadedIndex>)>,
     ordinals: Range<u32>,
 }

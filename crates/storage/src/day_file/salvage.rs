@@ -27,7 +27,7 @@ fn open_day_file(kv: &dyn Kv, (shard, day, record): RecordedFile) -> Arc<DayFile
 
 /// Verifies the checksums of a day file. With `repair`, a corrupt file is rewritten, and the
 /// original is kept under another name.
-pub(crate) fn salvage_file(
+pub(crate) fn verify_and_salvage_day_file(
     kv: &dyn Kv,
     recorded: RecordedFile,
     repair: bool,
@@ -42,7 +42,7 @@ pub(crate) fn salvage_file(
     };
 
     if repair {
-        let (id, lost) = copy_intact_series(&file)?;
+        let (id, lost) = copy_intact_series_to_new_day_file(&file)?;
         reason += &lost.map_or("; all its series are lost".to_owned(), |lost| {
             format!("; {lost} of its series are lost")
         });
@@ -74,7 +74,7 @@ fn none_if_corrupt<T>(result: Result<T, StorageError>) -> Result<Option<T>, Stor
 
 /// Copies the intact series to a new file. Returns its id and the number of lost series, which is
 /// `None` if the file's directory is corrupt too.
-fn copy_intact_series(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64>), StorageError> {
+fn copy_intact_series_to_new_day_file(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64>), StorageError> {
     let Some(all_tenants) = none_if_corrupt(file.tenant_numbers())? else { return Ok((None, None)) };
     let mut tenants = Vec::new();
     for tenant in all_tenants {
@@ -94,9 +94,9 @@ fn copy_intact_series(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64
     }
 }
 
-/// Finds the day files on disk whose shard and day are missing from the database records in
-/// `recorded`, by their file names. Every sample deletion that the database still records applies
-/// to these files.
+/// Finds the day files on disk that the database has no record of: those whose shard and day, taken
+/// from the file name, are not in `recorded`. All sample deletions that the database still holds
+/// are treated as applying to these files.
 pub(crate) fn find_day_files_missing_from_database(
     kv: &dyn Kv,
     recorded: &[RecordedFile],
@@ -117,6 +117,6 @@ pub(crate) fn find_day_files_missing_from_database(
 fn parse_file_name(name: &str) -> Option<(ShardId, i64, u128)> {
     let mut parts = name.strip_suffix(SUFFIX)?.split('_');
     let shard = ShardId(parts.next()?.parse().ok()?);
-    let day = crate::head::day_of(model::time::parse_rfc3339(&format!("{}T00:00:00Z", parts.next()?))?);
+    let day = crate::head::day_number_of_timestamp(model::time::parse_rfc3339(&format!("{}T00:00:00Z", parts.next()?))?);
     Some((shard, day, u128::from_str_radix(parts.next()?, 16).ok()?))
 }

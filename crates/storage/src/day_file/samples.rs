@@ -30,7 +30,7 @@ pub(super) enum SamplesError {
     Column(#[from] ChunkError),
 }
 
-fn put_length_prefixed(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+fn write_with_length_prefix(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let mut part = Vec::new();
     write(&mut part);
     put_length_prefixed_bytes(out, &part);
@@ -44,14 +44,14 @@ pub(super) fn encode_shared_timestamps(timestamps: &[i64], encoder: &mut Encoder
         for timestamp in [chunk[0], chunk[chunk.len() - 1]] {
             put_signed_varint(&mut out, timestamp.wrapping_sub(std::mem::replace(&mut last, timestamp)));
         }
-        put_length_prefixed(&mut out, |part| encoder.encode_timestamps(chunk, part));
+        write_with_length_prefix(&mut out, |part| encoder.encode_timestamp_column(chunk, part));
     }
     out
 }
 
-/// Appends the encoded chunks of a series to `out`. All its timestamps must be in the shared
-/// timestamp list `timeline`.
-pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut Encoder, out: &mut Vec<u8>) {
+/// Appends the encoded chunks of a series to `out`. Each timestamp of the series must occur in
+/// `timeline`, the list of timestamps that it shares with other series of its target.
+pub(super) fn encode_series_as_day_file_chunks(data: &SeriesData, timeline: &[i64], encoder: &mut Encoder, out: &mut Vec<u8>) {
     let mut body = Vec::new();
     let mut from = 0;
     for (number, chunk) in timeline.chunks(CHUNK_ROWS).enumerate() {
@@ -62,7 +62,7 @@ pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut E
         let flags = if rows.is_empty() {
             0
         } else {
-            encode_chunk(data, rows, (chunk, next_timestamp), encoder, &mut body)
+            encode_day_file_chunk(data, rows, (chunk, next_timestamp), encoder, &mut body)
         };
         put_varint(out, (body.len() as u64) << FLAG_BITS | flags);
         out.extend_from_slice(&body);
@@ -71,7 +71,7 @@ pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut E
 
 /// Encodes one chunk of a series and returns its flags. `next` is the timestamp that follows
 /// `chunk` in the list of timestamps that the series shares with others.
-fn encode_chunk(
+fn encode_day_file_chunk(
     data: &SeriesData,
     rows: Range<usize>,
     (chunk, next): (&[i64], Option<&i64>),
@@ -86,7 +86,7 @@ fn encode_chunk(
         let position = |timestamp: &i64| chunk.partition_point(|other| other < timestamp) as i64;
         let positions: Vec<i64> = data.timestamps[rows.clone()].iter().map(position).collect();
         put_varint(out, positions.len() as u64);
-        put_length_prefixed(out, |part| encoder.encode_timestamps(&positions, part));
+        write_with_length_prefix(out, |part| encoder.encode_timestamp_column(&positions, part));
     } else if data.histograms.is_empty()
         && rows.len() > 2
         && data.timestamps.get(rows.end) == next
@@ -95,7 +95,7 @@ fn encode_chunk(
         flags |= RISING;
         if next.is_none() {
             let last = values.last().filter(|last| last.to_bits() != values[0].to_bits()).copied();
-            put_length_prefixed(out, |part| _ = encoder.encode_values(last.as_slice(), part));
+            write_with_length_prefix(out, |part| _ = encoder.encode_float_column(last.as_slice(), part));
         }
     }
 
@@ -107,25 +107,27 @@ fn encode_chunk(
             .iter()
             .map(|(at, histogram)| (i64::from(*at) - rows.start as i64, &**histogram))
             .unzip();
-        // Zero the float values at histogram positions: they are meaningless, and would differ
-        // between replicas because they depend on page boundaries.
+        // Zero the placeholder floats at the positions of histogram samples. They are meaningless,
+        // and depend on how a replica has split the samples into storage pages, so the replicas'
+        // files would otherwise differ.
         positions.iter().for_each(|at| values.to_mut()[*at as usize] = 0.0);
         put_varint(out, positions.len() as u64);
-        put_length_prefixed(out, |part| encoder.encode_timestamps(&positions, part));
-        put_length_prefixed(out, |part| encoder.encode_histograms(&histograms, part));
+        write_with_length_prefix(out, |part| encoder.encode_timestamp_column(&positions, part));
+        write_with_length_prefix(out, |part| encoder.encode_histogram_column(&histograms, part));
     }
 
     if let Some(starts) = data.starts.get(rows).filter(|starts| starts.iter().any(|start| *start != 0)) {
         flags |= STARTS;
-        put_length_prefixed(out, |part| encoder.encode_timestamps(starts, part));
+        write_with_length_prefix(out, |part| encoder.encode_timestamp_column(starts, part));
     }
 
-    encoder.encode_values(&values, out);
+    encoder.encode_float_column(&values, out);
     flags
 }
 
-/// A list of timestamps that several series share, whose chunks are decoded on demand. All reads
-/// with evaluation windows must use the same range and windows.
+/// A list of timestamps that several series share, whose chunks are decoded on demand. It caches
+/// which timestamps lie in a query's range-selector windows, so all reads that pass windows must
+/// pass the same ones and the same time range.
 #[derive(Debug)]
 pub(super) struct Timeline(Vec<TimeChunk>);
 
@@ -136,8 +138,8 @@ struct TimeChunk {
     rows: usize,
     encoded: Vec<u8>,
     timestamps: Vec<i64>,
-    /// The cached ranges of rows that lie within the query's evaluation windows, and the timestamps
-    /// of those rows.
+    /// A cache of the chunk's timestamps that lie within the query's range-selector windows: their
+    /// index ranges, and the timestamps themselves.
     in_windows: Option<(Vec<Range<usize>>, Vec<i64>)>,
 }
 
@@ -216,7 +218,8 @@ impl Timeline {
 
 impl TimeChunk {
     /// Appends the first sample of a chunk whose values never decrease, and also its last sample if
-    /// it is the day's last chunk. The other samples are only counted.
+    /// it is the day's last chunk. The other samples are only counted, which is all that `rate` and
+    /// `increase` need.
     fn read_first_sample_and_count_rest(
         &self,
         flags: u64,
@@ -227,20 +230,20 @@ impl TimeChunk {
         if flags & STARTS != 0 {
             body.read_bytes()?;
         }
-        chunk::decode_rows(body.remaining_bytes(), self.rows, 0..1, &mut out.values)?;
+        chunk::decode_float_column_range(body.remaining_bytes(), self.rows, 0..1, &mut out.values)?;
         out.timestamps.push(self.first);
         match last_value {
             None => {}
             Some([]) => out.values.extend(out.values.last().copied()),
-            Some(column) => chunk::decode_values(column, 1, &mut out.values)?,
+            Some(column) => chunk::decode_float_column(column, 1, &mut out.values)?,
         }
         out.timestamps.extend(last_value.map(|_| self.last));
         out.omitted.push((self.first, self.rows.saturating_sub(1 + usize::from(last_value.is_some()))));
         Ok(())
     }
 
-    /// Appends the samples of a chunk that lie within the query's evaluation `windows`. The chunk
-    /// must have a float in each row, and no histograms or start timestamps.
+    /// Appends the samples of a chunk that lie within the query's range-selector `windows`. The
+    /// chunk must have a float at each timestamp, and no histograms or start timestamps.
     fn read_samples_in_windows(
         &mut self,
         body: &Reader<'_>,
@@ -251,11 +254,11 @@ impl TimeChunk {
         let (runs, timestamps) = match &mut self.in_windows {
             Some(cached) => cached,
             uncached => {
-                // Use the end of `out` as a temporary buffer for the timestamps: it is already in
-                // the CPU cache, unlike a separate buffer for each day.
+                // Decode the timestamps temporarily into the end of `out`: it is already in the CPU
+                // cache, whereas a separate scratch buffer for each day file would not be.
                 let old_len = out.timestamps.len();
-                chunk::decode_timestamps(&self.encoded, self.rows, &mut out.timestamps)?;
-                let selected = index_ranges_in_eval_windows(&out.timestamps[old_len..], range, windows);
+                chunk::decode_timestamp_column(&self.encoded, self.rows, &mut out.timestamps)?;
+                let selected = find_timestamp_ranges_in_query_windows(&out.timestamps[old_len..], range, windows);
                 out.timestamps.truncate(old_len);
                 if !selected.1.is_sorted_by(|a, b| a < b) {
                     return Err(body.invalid_field("order of timestamps").into());
@@ -264,7 +267,7 @@ impl TimeChunk {
             }
         };
         out.timestamps.extend_from_slice(timestamps);
-        Ok(chunk::decode_row_ranges(body.remaining_bytes(), self.rows, runs, &mut out.values)?)
+        Ok(chunk::decode_float_column_ranges(body.remaining_bytes(), self.rows, runs, &mut out.values)?)
     }
 
     fn read_samples_in_range(
@@ -277,7 +280,7 @@ impl TimeChunk {
     ) -> Result<(), SamplesError> {
         if self.timestamps.is_empty() {
             let mut decoded = Vec::new();
-            chunk::decode_timestamps(&self.encoded, self.rows, &mut decoded)?;
+            chunk::decode_timestamp_column(&self.encoded, self.rows, &mut decoded)?;
             if !decoded.is_sorted_by(|a, b| a < b) {
                 return Err(body.invalid_field("order of timestamps").into());
             }
@@ -287,7 +290,7 @@ impl TimeChunk {
         let timestamps = if flags & SPARSE == 0 {
             &self.timestamps
         } else {
-            read_row_positions(&mut body, self.rows, timestamps)?;
+            decode_sample_indexes_in_chunk(&mut body, self.rows, timestamps)?;
             timestamps.iter_mut().for_each(|position| *position = self.timestamps[*position as usize]);
             timestamps
         };
@@ -295,9 +298,9 @@ impl TimeChunk {
         let old_len = out.timestamps.len();
 
         if flags & HISTOGRAMS != 0 {
-            read_row_positions(&mut body, timestamps.len(), numbers)?;
+            decode_sample_indexes_in_chunk(&mut body, timestamps.len(), numbers)?;
             let mut histograms = Vec::new();
-            chunk::decode_histograms(body.read_bytes()?, numbers.len(), &mut histograms)?;
+            chunk::decode_histogram_column(body.read_bytes()?, numbers.len(), &mut histograms)?;
             let within =
                 numbers.iter().map(|at| *at as usize).zip(histograms).filter(|(at, _)| rows.contains(at));
             out.histograms
@@ -306,26 +309,26 @@ impl TimeChunk {
 
         if flags & STARTS != 0 {
             numbers.clear();
-            chunk::decode_timestamps(body.read_bytes()?, timestamps.len(), numbers)?;
+            chunk::decode_timestamp_column(body.read_bytes()?, timestamps.len(), numbers)?;
             out.starts.resize(old_len, 0);
             out.starts.extend_from_slice(&numbers[rows.clone()]);
         }
 
         out.timestamps.extend_from_slice(&timestamps[rows.clone()]);
-        Ok(chunk::decode_rows(body.remaining_bytes(), timestamps.len(), rows, &mut out.values)?)
+        Ok(chunk::decode_float_column_range(body.remaining_bytes(), timestamps.len(), rows, &mut out.values)?)
     }
 }
 
-/// Reads a count followed by that many row positions, and checks that they are ascending and less
-/// than `rows`.
-fn read_row_positions(
+/// Reads a count followed by that many sample indexes within a chunk, and checks that they are
+/// ascending and less than the chunk's length `rows`.
+fn decode_sample_indexes_in_chunk(
     body: &mut Reader<'_>,
     rows: usize,
     positions: &mut Vec<i64>,
 ) -> Result<(), SamplesError> {
     let count = body.read_varint()? as usize;
     positions.clear();
-    chunk::decode_timestamps(body.read_bytes()?, count, positions)?;
+    chunk::decode_timestamp_column(body.read_bytes()?, count, positions)?;
     if !positions.is_sorted_by(|a, b| a < b) || !positions.iter().all(|at| (0..rows as i64).contains(at)) {
         return Err(body.invalid_field("positions").into());
     }
@@ -337,9 +340,9 @@ fn index_range_in_time_range(timestamps: &[i64], range: TimeRange) -> Range<usiz
     start..timestamps.partition_point(|timestamp| *timestamp <= range.until).max(start)
 }
 
-/// Returns the ranges of consecutive rows that lie in both `range` and one of the query's
-/// evaluation windows, and the timestamps of those rows.
-fn index_ranges_in_eval_windows(
+/// Returns the index ranges of the `timestamps` that lie in both `range` and one of the query's
+/// range-selector `windows`, and those timestamps.
+fn find_timestamp_ranges_in_query_windows(
     timestamps: &[i64],
     range: TimeRange,
     windows: &Windows,

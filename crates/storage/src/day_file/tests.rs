@@ -5,14 +5,14 @@ use model::seam::{SeriesData, Windows};
 use model::{Labels, TimeRange};
 use proptest::prelude::*;
 
-use super::samples::{ChunkScratch, Timeline, encode_series, encode_shared_timestamps};
+use super::samples::{ChunkScratch, Timeline, encode_series_as_day_file_chunks, encode_shared_timestamps};
 use super::*;
 use crate::kv::MemoryFiles;
 use crate::metrics::Metrics;
 
 /// Generates a list of timestamps with jitter, and a counter series over them with a few resets,
 /// gaps and NaNs.
-fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
+fn arbitrary_counter_series() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     (1usize..2500, prop::collection::vec((0usize..2500, 0u8..3), 0..4), 0u32..3).prop_map(
         |(rows, events, slope)| {
             let timeline: Vec<i64> = (0..rows as i64).map(|row| row * 10 + row * row % 3).collect();
@@ -35,9 +35,9 @@ fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     )
 }
 
-fn encode_timeline_and_series((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
+fn encode_day_file_timestamps_and_series((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
     let mut series = Vec::new();
-    encode_series(data, timeline, &mut Encoder::new(), &mut series);
+    encode_series_as_day_file_chunks(data, timeline, &mut Encoder::new(), &mut series);
     [encode_shared_timestamps(timeline, &mut Encoder::new()), series]
 }
 
@@ -54,7 +54,7 @@ fn decode_series_samples(
     Some(out)
 }
 
-fn samples_in_window(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
+fn samples_in_time_range(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
     let samples =
         data.timestamps.iter().zip(&data.values).map(|(timestamp, value)| (*timestamp, value.to_bits()));
     samples.filter(|(timestamp, _)| window.contains(*timestamp)).collect()
@@ -63,7 +63,7 @@ fn samples_in_window(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
 /// Returns the inputs of `increase`: the number of samples, the first and last sample, and the
 /// samples around decreases and NaNs.
 fn samples_needed_by_increase(data: &SeriesData, window: TimeRange) -> (usize, Vec<(i64, u64)>) {
-    let samples = samples_in_window(data, window);
+    let samples = samples_in_time_range(data, window);
     let omitted: usize = data
         .omitted
         .iter()
@@ -76,27 +76,27 @@ fn samples_needed_by_increase(data: &SeriesData, window: TimeRange) -> (usize, V
 
 proptest! {
     #[test]
-    fn windowed_reads_return_all_needed_samples(
-        series in arbitrary_counter(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
+    fn day_file_reads_return_all_samples_that_range_query_windows_need(
+        series in arbitrary_counter_series(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
     ) {
-        let encoded = encode_timeline_and_series(&series);
+        let encoded = encode_day_file_timestamps_and_series(&series);
         let last = end + step * (count - 1);
-        prop_assert_eq!(samples_in_window(&decode_series_samples(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_window(&series.1, TimeRange::ALL));
+        prop_assert_eq!(samples_in_time_range(&decode_series_samples(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_time_range(&series.1, TimeRange::ALL));
         for width in [width, width / 50 + 1] {
             let mut windows = Windows::new((end, last), step, width).unwrap();
             windows.is_increase = is_increase;
             let read = decode_series_samples(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
             for window in (end..=last).step_by(step as usize).map(|until| TimeRange { after: until - width, until }) {
                 prop_assert_eq!(samples_needed_by_increase(&read, window), samples_needed_by_increase(&series.1, window));
-                prop_assert!(is_increase || samples_in_window(&read, window) == samples_in_window(&series.1, window));
+                prop_assert!(is_increase || samples_in_time_range(&read, window) == samples_in_time_range(&series.1, window));
             }
         }
     }
 
     #[test]
-    fn corrupt_records_yield_errors_or_consistent_samples(series in arbitrary_counter(), changes: [(bool, usize, u8); 24]) {
+    fn corrupt_day_file_records_yield_errors_or_consistent_samples(series in arbitrary_counter_series(), changes: [(bool, usize, u8); 24]) {
         for (is_series, at, byte) in changes {
-            let mut encoded = encode_timeline_and_series(&series);
+            let mut encoded = encode_day_file_timestamps_and_series(&series);
             let record = &mut encoded[usize::from(is_series)];
             let at = at % record.len().min(if byte % 2 == 0 { 16 } else { usize::MAX });
             record[at] = byte;
@@ -108,14 +108,14 @@ proptest! {
 }
 
 #[test]
-fn reads_skip_samples_outside_windows_and_inside_monotonic_chunks() {
+fn day_file_reads_skip_samples_outside_query_windows_or_not_needed_by_increase() {
     let timestamps: Vec<i64> = (1..=1440).collect();
     let data = SeriesData {
         values: timestamps.iter().map(|t| *t as f64).collect(),
         timestamps,
         ..SeriesData::default()
     };
-    let encoded = encode_timeline_and_series(&(data.timestamps.clone(), data));
+    let encoded = encode_day_file_timestamps_and_series(&(data.timestamps.clone(), data));
     let read = |windows| decode_series_samples(&encoded, TimeRange::ALL, Some(&windows)).unwrap();
 
     assert_eq!(read(Windows::new((100, 1100), 1000, 2).unwrap()).values, [99.0, 100.0, 1099.0, 1100.0]);
@@ -152,7 +152,7 @@ fn format_md_example_matches_writer_and_reader() {
     let file =
         DayFile::new(&shard, 0, FileRecord { id: writer.finish_day_file().unwrap().unwrap(), sequence: 0 });
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();
-    assert!(bytes == crate::page::example::example_bytes("day file"), "{bytes:02x?}");
+    assert!(bytes == crate::page::example::read_example_bytes_from_format_doc("day file"), "{bytes:02x?}");
 
     let mut read = SeriesData::default();
     let found = SeriesScan::new(&file, &[0]).unwrap().next(&mut read).unwrap().unwrap();

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::layout::{self, FileDirectory, PAGE_SERIES, TableEntry, TenantEntry};
 use super::{
-    FileId, SeriesIdentity, ShardFiles, day_file_name, format_date, samples, shard_file_name_prefix,
+    FileId, SeriesIdentity, ShardFiles, day_file_name, format_day_as_date, samples, shard_file_name_prefix,
 };
 use crate::StorageError;
 use crate::codec::{put_length_prefixed_bytes, put_varint};
@@ -90,7 +90,8 @@ struct BlockWriter {
 }
 
 impl BlockWriter {
-    /// Adds a record and returns its number. Ends the block once it has reached `block_bytes`.
+    /// Appends a record to the current block of the day file and returns the record's number. Ends
+    /// the block once it has reached `block_bytes`.
     fn append_record_to_block(&mut self, record: &[u8], block_bytes: usize) -> u32 {
         put_length_prefixed_bytes(&mut self.block, record);
         self.records += 1;
@@ -102,7 +103,7 @@ impl BlockWriter {
 
     fn end_block(&mut self) {
         if !self.block.is_empty() {
-            self.append_bytes(&layout::encode_block(&self.block));
+            self.append_bytes(&layout::encode_compressed_checksummed_block(&self.block));
             self.directory.block_ends.push((self.records, self.size));
             self.block.clear();
         }
@@ -122,7 +123,7 @@ impl DayWriter {
         let writer = Self {
             shard: Arc::clone(shard),
             temp_files: ["tmp", "runs"]
-                .map(|kind| format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_date(day))),
+                .map(|kind| format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_day_as_date(day))),
             output: BlockWriter { directory, ..BlockWriter::default() },
             encoder: Encoder::new(),
             timelines: VecDeque::new(),
@@ -155,7 +156,7 @@ impl DayWriter {
         let (timeline, timestamps) = &self.timelines[0];
         let start = self.run.len();
         put_varint(&mut self.run, (*timeline).into());
-        samples::encode_series(data, timestamps, &mut self.encoder, &mut self.run);
+        samples::encode_series_as_day_file_chunks(data, timestamps, &mut self.encoder, &mut self.run);
         let record = &self.run[start..];
 
         let name = (series.tenant, series.labels.metric_name().to_owned());
@@ -185,7 +186,7 @@ impl DayWriter {
     fn find_or_create_shared_timestamp_list(&mut self, timestamps: &[i64]) {
         let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
         let found = equal
-            .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset(timestamps, candidate)));
+            .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset_of_sorted_timestamps(timestamps, candidate)));
         let timeline = found.and_then(|at| self.timelines.remove(at)).unwrap_or_else(|| {
             let mut kept_timestamps = 0;
             self.timelines.truncate(MAX_SHARED_TIMELINES);
@@ -233,7 +234,8 @@ impl DayWriter {
         while moved_bytes <= max_bytes
             && let [first, ..] = *order.as_slice()
         {
-            // Series that are adjacent in a sorted run are fetched with a single read.
+            // Series that are adjacent in the sort buffer or the temporary spill file are fetched
+            // with a single read.
             let is_spilled = |at: usize| at < self.spilled.0;
             let Range { start, mut end } = self.series[first].bytes;
             let mut count = 1;
@@ -272,8 +274,9 @@ impl DayWriter {
             ));
         }
 
-        // `metric_bytes` is the metric's total size for its first series and zero for the others,
-        // so only the first series of a metric can start a new file block here.
+        // Start a new file block if the whole metric does not fit in the current one. Only a
+        // metric's first series can trigger this, because `metric_bytes` is the metric's total size
+        // for that series and zero for the others.
         let metric_bytes = std::mem::take(&mut self.metric_bytes[series.metric]);
         if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK_BYTES {
             self.output.end_block();
@@ -296,7 +299,7 @@ impl DayWriter {
         output.directory.n_series = self.series.len() as u32;
         for page in self.series.chunks(PAGE_SERIES) {
             let record = output.append_record_to_block(
-                &layout::encode_table_page(page.iter().map(|series| series.entry)),
+                &layout::encode_series_table_page(page.iter().map(|series| series.entry)),
                 0,
             );
             let (source, slot, _) = page[0].entry.location;
@@ -312,7 +315,7 @@ impl DayWriter {
             output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
         }
 
-        output.append_bytes(&[output.directory.encode(), layout::encode_trailer(output.size)].concat());
+        output.append_bytes(&[output.directory.encode(), layout::encode_day_file_trailer(output.size)].concat());
         let id = FileId { hash: output.hasher.digest128(), size: output.size };
         self.flush_if_buffered_at_least(0)?;
         let name = day_file_name(self.shard.shard, self.output.directory.day, id);
@@ -352,7 +355,7 @@ impl Drop for DayWriter {
 }
 
 /// Returns whether `timeline` contains all of `timestamps`. Both must be ascending.
-fn is_subset(timestamps: &[i64], timeline: &[i64]) -> bool {
+fn is_subset_of_sorted_timestamps(timestamps: &[i64], timeline: &[i64]) -> bool {
     let mut rest =
         timeline[timeline.partition_point(|candidate| Some(candidate) < timestamps.first())..].iter();
     timestamps.iter().all(|timestamp| rest.find(|candidate| *candidate >= timestamp) == Some(timestamp))

@@ -16,16 +16,17 @@ const SAME_LAYOUT: u8 = 4;
 /// The maximum number of buckets on the positive or on the negative side of a decoded histogram.
 const MAX_BUCKETS: usize = 1 << 17;
 
-/// Appends `histogram`, encoded relative to `base`.
+/// Appends `histogram` to `out`, delta-encoded against `base`, the previous histogram of its
+/// series.
 pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, out: &mut Vec<u8>) {
-    let base = base.filter(|base| chunk::is_same_layout(base, histogram));
+    let base = base.filter(|base| chunk::is_same_histogram_bucket_layout(base, histogram));
     out.push(histogram.reset_hint as u8 | if base.is_some() { SAME_LAYOUT } else { 0 });
     if base.is_none() {
-        chunk::encode_layout(histogram, out);
+        chunk::encode_histogram_bucket_layout(histogram, out);
     }
     let numbers: Vec<u64> = histogram_value_bits(histogram).collect();
     let bases = base.map_or_else(|| vec![0; numbers.len()], |base| histogram_value_bits(base).collect());
-    values::encode(&bases, &numbers, &mut ValueScratch::default(), out);
+    values::encode_floats_as_deltas(&bases, &numbers, &mut ValueScratch::default(), out);
 }
 
 /// Decodes the output of [`encode_histogram`]. `base` must be the one used for encoding.
@@ -40,7 +41,7 @@ pub(crate) fn decode_histogram(
     } else {
         let rest = reader.remaining_bytes();
         let (histogram, layout_len) =
-            chunk::decode_layout(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
+            chunk::decode_histogram_bucket_layout(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
                 .map_err(|_| reader.invalid_field("layout of a histogram"))?;
         reader.take_bytes(layout_len)?;
         let bases = vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
@@ -56,7 +57,7 @@ pub(crate) fn decode_histogram(
     };
 
     let mut numbers = Vec::with_capacity(bases.len());
-    values::decode(reader, &bases, &mut numbers)?;
+    values::decode_floats_from_deltas(reader, &bases, &mut numbers)?;
     let mut numbers = numbers.into_iter().map(f64::from_bits);
     let Histogram { zero_count, count, sum, positive_buckets, negative_buckets, .. } = &mut histogram;
     let fields = [zero_count, count, sum].into_iter().chain(positive_buckets).chain(negative_buckets);
@@ -138,7 +139,7 @@ pub(crate) mod tests {
         )
     }
 
-    fn assert_round_trip(base: Option<&Histogram>, histogram: &Histogram) -> usize {
+    fn assert_histogram_encoding_round_trips(base: Option<&Histogram>, histogram: &Histogram) -> usize {
         let mut bytes = Vec::new();
         encode_histogram(base, histogram, &mut bytes);
         let mut reader = Reader::new(&bytes);
@@ -151,19 +152,19 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn any_histogram_round_trips(base in prop::option::of(arbitrary_histogram()), histogram in arbitrary_histogram(), sum in any::<u64>()) {
-            assert_round_trip(base.as_ref(), &histogram);
+            assert_histogram_encoding_round_trips(base.as_ref(), &histogram);
             let next = Histogram { sum: f64::from_bits(sum), count: histogram.count + 1.0, ..histogram.clone() };
-            assert_round_trip(Some(&histogram), &next);
+            assert_histogram_encoding_round_trips(Some(&histogram), &next);
         }
 
         #[test]
-        fn decoding_garbage_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), base in arbitrary_histogram()) {
+        fn decoding_garbage_as_histogram_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), base in arbitrary_histogram()) {
             let _ = decode_histogram(&mut Reader::new(&bytes), Some(&base));
         }
     }
 
     #[test]
-    fn small_counter_increase_encodes_compactly() {
+    fn histogram_with_small_count_increase_encodes_compactly() {
         let first = Histogram {
             integer: true,
             schema: 3,
@@ -175,6 +176,6 @@ pub(crate) mod tests {
         };
         let mut second = first.clone();
         (second.count, second.sum, second.positive_buckets[7]) = (1001.0, 124.0, 51.0);
-        assert_eq!(assert_round_trip(Some(&first), &second), 1 + 3 + 2 + 3);
+        assert_eq!(assert_histogram_encoding_round_trips(Some(&first), &second), 1 + 3 + 2 + 3);
     }
 }

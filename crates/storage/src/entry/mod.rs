@@ -24,18 +24,20 @@ use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};
 use records::{RecordReader, read_start_timestamps};
 pub(crate) use rows::{Base, RowEncoder, RowHeader, RowSet, mix_number_into_hash};
-pub(crate) use values::decode as decode_values;
+pub(crate) use values::decode_floats_from_deltas as decode_values;
 
-/// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
-pub(crate) fn encode_values(bases: &[u64], values: &[u64], out: &mut Vec<u8>) {
-    values::encode(bases, values, &mut values::ValueScratch::default(), out);
+/// Appends the sample `values` (float bits), each encoded relative to the reference value at the
+/// same position in `bases`. Both slices have the same length.
+pub(crate) fn encode_sample_values_relative_to_bases(bases: &[u64], values: &[u64], out: &mut Vec<u8>) {
+    values::encode_floats_as_deltas(bases, values, &mut values::ValueScratch::default(), out);
 }
 
 /// The entry format version that this binary writes and reads.
 pub const ENTRY_VERSION: u8 = 2;
 
-/// The format version of fence entries. It is higher than [`ENTRY_VERSION`], so that an older
-/// binary reports an unsupported version instead of corruption.
+/// The format version of the log entries that fence off former owners of scrape targets. It is
+/// higher than [`ENTRY_VERSION`], so that an older binary reports an unsupported version instead of
+/// corruption.
 const FENCE_VERSION: u8 = 3;
 /// The format version of `Retire` and `SeriesFloors` log entries, which data format 3 added. It is
 /// higher than [`FENCE_VERSION`], so that an older binary reports an unsupported version instead of
@@ -54,7 +56,8 @@ pub enum EntryKind {
     Delete = 2,
     /// Moves the retention floor, the oldest timestamp that the shard keeps.
     Retention = 3,
-    /// Evicts series from the head, or finalizes earlier evictions.
+    /// Evicts series from the head, or declares that no later log entry refers to the series
+    /// evicted earlier, so that they can leave memory.
     Evict = 4,
     /// Sets the range of placement keys (the hashes that assign series to shards) that the shard
     /// owns, and that range's epoch.
@@ -78,7 +81,7 @@ fn format_version_for_entry_kind(kind: u8) -> u8 {
     }
 }
 
-/// The fields at the start of every entry's body.
+/// The fields at the start of the body of every entry in a shard's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     /// The shard's epoch (the version of its key range) when the leader built the log entry.
@@ -137,7 +140,8 @@ pub(crate) type SlotId = (u32, u32);
 pub(crate) struct ScrapeMarkRecord {
     pub(crate) target: u64,
     pub(crate) timestamp: i64,
-    /// The series that were in the scrape but have no sample in this log entry.
+    /// The series that were in the scrape but have no sample in this log entry, and so must not be
+    /// marked stale.
     pub(crate) present: Vec<SlotId>,
     /// The series whose samples are in the log entry, but that are left out of staleness tracking.
     pub(crate) untracked: Vec<SlotId>,
@@ -149,7 +153,8 @@ pub(crate) struct BatchHeader {
     /// The numbers of samples, histograms and exemplars that were already applied and are therefore
     /// omitted from the log entry.
     pub(crate) already_applied: Counts,
-    /// Samples that the leader rejected: (reason number, count).
+    /// The number of samples that the shard's leader rejected for each reason, as (reason code,
+    /// count).
     pub(crate) rejected: Vec<(u8, u64)>,
     pub(crate) mark: Option<ScrapeMarkRecord>,
     pub(crate) metadata: Vec<MetricMetadata>,
@@ -188,8 +193,8 @@ impl WriteBuilder {
         put_length_prefixed_bytes(&mut self.series, def.labels.as_bytes());
     }
 
-    /// Ends a batch, which consists of the data added to `rows` and `records` since the previous
-    /// batch.
+    /// Ends one write batch of the log entry. The batch consists of the samples (`rows`) and the
+    /// histograms and exemplars (`records`) added since the previous batch.
     pub(crate) fn finish_write_batch(&mut self, header: &BatchHeader) {
         self.n_batches += 1;
         let out = &mut self.batches;
@@ -254,11 +259,11 @@ impl WriteBuilder {
         out.extend_from_slice(
             &mix_number_into_hash(self.rows.rows_checksum(), self.records.histogram_checksum()).to_le_bytes(),
         );
-        write_entry_prefix(out, EntryKind::Write)
+        fill_in_log_entry_version_and_checksum(out, EntryKind::Write)
     }
 }
 
-/// A log entry other than a write.
+/// An entry of a shard's Raft log that writes no samples, such as a deletion or a retention change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     Delete {
@@ -269,8 +274,8 @@ pub(crate) enum Decision {
     Retention {
         floor: i64,
     },
-    /// Evicts the series in `refs` from the head. If `refs` is empty, finalizes the earlier
-    /// evictions instead.
+    /// Evicts the series in `refs` from the head. If `refs` is empty, declares instead that no
+    /// later log entry refers to the series evicted earlier, so that they can leave memory.
     Evict {
         refs: Vec<u64>,
     },
@@ -344,11 +349,11 @@ impl Decision {
                 EntryKind::SeriesFloors
             }
         };
-        write_entry_prefix(out, kind)
+        fill_in_log_entry_version_and_checksum(out, kind)
     }
 }
 
-fn write_entry_prefix(mut entry: Vec<u8>, kind: EntryKind) -> Vec<u8> {
+fn fill_in_log_entry_version_and_checksum(mut entry: Vec<u8>, kind: EntryKind) -> Vec<u8> {
     entry[0] = format_version_for_entry_kind(kind as u8);
     entry[1] = kind as u8;
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&entry[..2]), &entry[PREFIX_BYTES..]);
@@ -368,7 +373,7 @@ pub(crate) fn decode_retention_deletion_end_time(bytes: &[u8]) -> Option<i64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
-    match decode(bytes) {
+    match decode_log_entry(bytes) {
         Ok((_, Entry::Decision(Decision::Delete { refs, until, .. }))) if refs.is_empty() => Some(until),
         _ => None,
     }
@@ -379,7 +384,7 @@ pub(crate) fn decode_last_deleted_series_ref(bytes: &[u8]) -> Option<u64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
-    match decode(bytes) {
+    match decode_log_entry(bytes) {
         Ok((_, Entry::Decision(Decision::Delete { refs, .. }))) => refs.last().copied(),
         _ => None,
     }
@@ -387,7 +392,7 @@ pub(crate) fn decode_last_deleted_series_ref(bytes: &[u8]) -> Option<u64> {
 
 /// Verifies the version and checksum of the log entry in `bytes`, and decodes everything that
 /// precedes its batches.
-pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeError> {
+pub(crate) fn decode_log_entry(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeError> {
     let (Some(&[version, kind]), Some(checksum), Some(body)) =
         (bytes.first_chunk::<2>(), bytes.get(2..PREFIX_BYTES), bytes.get(PREFIX_BYTES..))
     else {
@@ -409,11 +414,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     let decision = if kind == EntryKind::Delete as u8 {
         let after = reader.read_signed_varint()?;
         let until = reader.read_signed_varint()?;
-        Decision::Delete { refs: read_delta_encoded_refs(&mut reader)?, after, until }
+        Decision::Delete { refs: read_delta_encoded_id_list(&mut reader)?, after, until }
     } else if kind == EntryKind::Retention as u8 {
         Decision::Retention { floor: reader.read_signed_varint()? }
     } else if kind == EntryKind::Evict as u8 {
-        Decision::Evict { refs: read_delta_encoded_refs(&mut reader)? }
+        Decision::Evict { refs: read_delta_encoded_id_list(&mut reader)? }
     } else if kind == EntryKind::Range as u8 {
         Decision::Range {
             epoch: reader.read_varint()?,
@@ -423,7 +428,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     } else if kind == EntryKind::Fence as u8 {
         Decision::Fence(read_scrape_ownership_fence(&mut reader)?)
     } else if kind == EntryKind::Retire as u8 {
-        Decision::Retire { sources: read_source_ids(&mut reader)?, closed: read_source_ids(&mut reader)? }
+        Decision::Retire { sources: read_scrape_source_ids(&mut reader)?, closed: read_scrape_source_ids(&mut reader)? }
     } else if kind == EntryKind::SeriesFloors as u8 {
         Decision::SeriesFloors(SeriesFloors::decode_from(&mut reader)?)
     } else {
@@ -440,23 +445,23 @@ fn read_scrape_ownership_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeE
     let epoch = reader.read_varint()?;
     let from = reader.read_signed_varint()?;
     let count = reader.read_count(1)?;
-    let buckets = (0..count).map(|_| read_target_bucket_number(reader)).collect::<Result<_, _>>()?;
+    let buckets = (0..count).map(|_| read_scrape_target_bucket_number(reader)).collect::<Result<_, _>>()?;
     Ok(Fence { buckets, epoch, from })
 }
 
 /// Reads the number of a bucket of scrape targets.
-pub(crate) fn read_target_bucket_number(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
+pub(crate) fn read_scrape_target_bucket_number(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
     u16::try_from(reader.read_varint()?).map_err(|_| reader.invalid_field("bucket"))
 }
 
-fn read_source_ids(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
-    read_delta_encoded_refs(reader)?
+fn read_scrape_source_ids(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
+    read_delta_encoded_id_list(reader)?
         .into_iter()
         .map(|id| id.try_into().map_err(|_| reader.invalid_field("source")))
         .collect()
 }
 
-fn read_delta_encoded_refs(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
+fn read_delta_encoded_id_list(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     let count = reader.read_count(1)?;
     let mut last = 0u64;
     (0..count)
@@ -562,8 +567,8 @@ impl<'a> WriteReader<'a> {
         self.reader.read_count(6)
     }
 
-    /// Reads the next histogram. `applied` returns the newest histogram of a series that was
-    /// already applied to the head.
+    /// Decodes the next histogram of the log entry. The callback `applied` returns a series' newest
+    /// histogram that is already in the head.
     pub(crate) fn next_histogram(
         &mut self,
         applied: impl Fn(SlotId) -> Option<Arc<Histogram>>,
@@ -582,8 +587,8 @@ impl<'a> WriteReader<'a> {
         self.records.next_exemplar(&mut self.reader)
     }
 
-    /// Finishes reading the log entry by verifying the hash of the decoded values, which combines
-    /// `rows_hash` (of the sample rows) with the hash of the histograms.
+    /// Finishes reading the log entry by checking its stored hash against that of the decoded float
+    /// samples (`rows_hash`) and histograms.
     pub(crate) fn verify_hash_and_finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
         let stored_hash = self.reader.read_u64()?;
         if stored_hash != mix_number_into_hash(rows_hash, self.records.histogram_checksum()) {
@@ -603,7 +608,7 @@ mod tests {
     const HEADER: EntryHeader = EntryHeader { epoch: 3, incarnation: 9, plan: 2, now_ms: 1_000 };
 
     #[test]
-    fn non_write_entries_round_trip() {
+    fn log_entries_other_than_writes_round_trip() {
         for decision in [
             Decision::Delete { refs: vec![3, 7, 900], after: i64::MIN, until: 5 },
             Decision::Retention { floor: -4 },
@@ -611,7 +616,7 @@ mod tests {
             Decision::Range { epoch: 2, first: 0, last: u64::MAX },
         ] {
             let bytes = decision.encode(&HEADER);
-            let (header, Entry::Decision(decoded)) = decode(&bytes).unwrap() else {
+            let (header, Entry::Decision(decoded)) = decode_log_entry(&bytes).unwrap() else {
                 panic!("not a decision")
             };
             assert_eq!((header, decoded), (HEADER, decision));
@@ -619,22 +624,22 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_detected() {
+    fn every_flipped_bit_in_a_log_entry_is_detected() {
         let mut builder = WriteBuilder::default();
         builder.add_target_source_definition(&SourceDef { id: 1, tenant: "t".into(), key: 77 });
         let labels = Labels::from_pairs([("__name__", "up")]).unwrap();
         builder.add_series_definition(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
         builder.finish_write_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
         let bytes = builder.into_entry_bytes(&HEADER);
-        assert!(decode(&bytes).is_ok());
+        assert!(decode_log_entry(&bytes).is_ok());
 
         for at in 0..bytes.len() {
             for bit in 0..8 {
                 let mut corrupted = bytes.clone();
                 corrupted[at] ^= 1 << bit;
-                assert!(decode(&corrupted).is_err(), "byte {at} bit {bit}");
+                assert!(decode_log_entry(&corrupted).is_err(), "byte {at} bit {bit}");
             }
         }
-        assert!(decode(&bytes[..bytes.len() - 1]).is_err());
+        assert!(decode_log_entry(&bytes[..bytes.len() - 1]).is_err());
     }
 }

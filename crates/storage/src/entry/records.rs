@@ -25,8 +25,8 @@ const BASE_ENTRY: u8 = 2;
 pub(crate) struct RowStarts {
     /// The index of the row (the samples of one target at one timestamp) in the write batch.
     pub(crate) row: u32,
-    /// Whether samples that are not in `listed` inherit the start timestamp of their series' newest
-    /// sample. Otherwise they have none.
+    /// Whether a sample without an explicit start timestamp in `listed` inherits that of its
+    /// series' newest sample. Otherwise it has none.
     pub(crate) inherit: bool,
     /// The start timestamps that are stored explicitly, each as (position of the sample in the row,
     /// start timestamp).
@@ -204,8 +204,8 @@ impl RecordReader {
         self.histogram_checksum
     }
 
-    /// Decodes the next histogram. `applied` returns a series' newest histogram in the shard's
-    /// state, which may be the base of the delta encoding.
+    /// Decodes the next histogram of a log entry. It may be delta-encoded against the newest stored
+    /// histogram of its series, which `applied` returns.
     pub(super) fn next_histogram(
         &mut self,
         reader: &mut Reader<'_>,
@@ -292,7 +292,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn log_entry_records_round_trip(
+        fn histograms_exemplars_and_start_timestamps_round_trip_through_a_log_entry(
             batches in prop::collection::vec(
                 (
                     prop::collection::vec((0u32..3, 0u32..3, any::<i64>(), any::<i64>(), arbitrary_histogram()), 0..6),

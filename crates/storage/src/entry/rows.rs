@@ -12,8 +12,8 @@ use super::values::{self, ValueScratch};
 pub(crate) enum Base {
     /// The sample values are encoded in full, as deltas from 0.
     Absolute,
-    /// The sample values are deltas from each series' last applied value, as of the time when
-    /// `revision` rows of samples had been applied to the scrape source.
+    /// The sample values are deltas from the last value applied to each series, at the point when
+    /// `revision` rows of samples had been applied to the scrape source (the series of one target).
     Applied {
         /// The number of sample rows that were applied to the scrape source before this row.
         revision: u64,
@@ -128,7 +128,7 @@ impl RowEncoder {
             }
         }
 
-        values::encode(bases, values, &mut self.scratch, out);
+        values::encode_floats_as_deltas(bases, values, &mut self.scratch, out);
         let mut hash = mix_number_into_hash(
             mix_number_into_hash(self.rows_checksum, u64::from(source)),
             timestamp as u64,
@@ -145,7 +145,7 @@ impl RowEncoder {
     }
 
     /// Adds the start timestamps of the most recently added row to the checksum.
-    pub(crate) fn hash_start_timestamps(&mut self, starts: &[i64]) {
+    pub(crate) fn add_start_timestamps_to_checksum(&mut self, starts: &[i64]) {
         self.rows_checksum =
             starts.iter().fold(self.rows_checksum, |check, start| mix_number_into_hash(check, *start as u64));
     }
@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_round_trip(
+        fn sample_row_encoding_round_trips(
             rows in proptest::collection::vec(
                 (0u32..9, -1_000_000i64..1_000_000, 0u8..3, proptest::collection::btree_map(0u32..300, any::<u64>(), 0..60)),
                 0..8,
@@ -276,7 +276,7 @@ mod tests {
                     prop_assert_eq!(header, expected);
                 }
                 let mut values = Vec::new();
-                values::decode(&mut reader, &bases, &mut values).unwrap();
+                values::decode_floats_from_deltas(&mut reader, &bases, &mut values).unwrap();
                 prop_assert_eq!(values, cells.values().copied().collect::<Vec<_>>());
             }
             prop_assert!(reader.is_empty());

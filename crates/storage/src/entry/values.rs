@@ -17,7 +17,7 @@ use crate::codec::{DecodeError, Reader, unzigzag, zigzag};
 const PAYLOAD_LENGTHS: [u8; 16] = [1, 2, 3, 4, 7, 1, 2, 4, 3, 5, 6, 7, 8, 2, 4, 6];
 const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
-/// Buffers that [`encode`] reuses between rows.
+/// Buffers that the delta encoder for floats reuses between calls.
 #[derive(Debug, Default)]
 pub(crate) struct ValueScratch {
     codes: Vec<u8>,
@@ -25,7 +25,7 @@ pub(crate) struct ValueScratch {
 }
 
 /// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
-pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, out: &mut Vec<u8>) {
+pub(crate) fn encode_floats_as_deltas(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, out: &mut Vec<u8>) {
     scratch.codes.clear();
     scratch.payload.clear();
     let bitmap_at = out.len();
@@ -34,7 +34,7 @@ pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, 
     for (i, (&base, &value)) in bases.iter().zip(values).enumerate() {
         if base != value {
             out[bitmap_at + i / 8] |= 1 << (i % 8);
-            let (code, bytes) = encode_delta(base, value);
+            let (code, bytes) = encode_float_delta(base, value);
             scratch.codes.push(code);
             push_le_uint(&mut scratch.payload, bytes, usize::from(PAYLOAD_LENGTHS[usize::from(code)]));
         }
@@ -48,7 +48,7 @@ pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, 
 
 /// Decodes `bases.len()` values that were encoded relative to `bases`, and appends their bits to
 /// `out`.
-pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>) -> Result<(), DecodeError> {
+pub(crate) fn decode_floats_from_deltas(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>) -> Result<(), DecodeError> {
     let bitmap = reader.take_bytes(bases.len().div_ceil(8))?;
     let changed: usize = bitmap.iter().map(|b| b.count_ones() as usize).sum();
     let codes = reader.take_bytes(changed.div_ceil(2))?;
@@ -75,7 +75,7 @@ pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>)
     Ok(())
 }
 
-fn encode_delta(base: u64, value: u64) -> (u8, u64) {
+fn encode_float_delta(base: u64, value: u64) -> (u8, u64) {
     let base_float = f64::from_bits(base);
     let value_float = f64::from_bits(value);
     if let (Some(from), Some(to)) = (as_exact_integer(base_float), as_exact_integer(value_float)) {
@@ -126,8 +126,8 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
 fn decode_float_delta(base: u64, code: u8, payload: u64) -> u64 {
     let base_float = f64::from_bits(base);
     let add_delta = |from: Option<i64>, scale: f64| {
-        // A base value that is not an integer at the delta's scale decodes to a wrong value, which
-        // the log entry's checksum detects.
+        // The delta applies to the previous value scaled to an integer. If that value has no such
+        // integer, the result is wrong, which the log entry's checksum detects.
         (from.unwrap_or(0).wrapping_add(unzigzag(payload)) as f64 / scale).to_bits()
     };
     match code {
@@ -164,19 +164,19 @@ mod tests {
 
     use super::*;
 
-    fn assert_round_trip(bases: &[u64], values: &[u64]) -> usize {
+    fn assert_float_deltas_round_trip(bases: &[u64], values: &[u64]) -> usize {
         let mut out = Vec::new();
-        encode(bases, values, &mut ValueScratch::default(), &mut out);
+        encode_floats_as_deltas(bases, values, &mut ValueScratch::default(), &mut out);
         let mut decoded = Vec::new();
         let mut reader = Reader::new(&out);
-        decode(&mut reader, bases, &mut decoded).unwrap();
+        decode_floats_from_deltas(&mut reader, bases, &mut decoded).unwrap();
         assert!(reader.is_empty());
         assert_eq!(decoded, values);
         out.len()
     }
 
     #[test]
-    fn special_values_round_trip() {
+    fn special_floats_round_trip_through_delta_encoding() {
         let special = [
             0.0,
             -0.0,
@@ -196,22 +196,22 @@ mod tests {
         ];
         for a in special {
             for b in special {
-                assert_round_trip(&[a.to_bits(), 0], &[b.to_bits(), a.to_bits()]);
+                assert_float_deltas_round_trip(&[a.to_bits(), 0], &[b.to_bits(), a.to_bits()]);
             }
         }
     }
 
     #[test]
-    fn small_deltas_encode_compactly() {
+    fn small_float_deltas_encode_compactly() {
         let bits = |v: f64| v.to_bits();
-        assert_eq!(assert_round_trip(&[bits(10.0); 8], &[bits(10.0); 8]), 1);
-        assert_eq!(assert_round_trip(&[bits(10.0), bits(7.5)], &[bits(12.0), bits(7.625)]), 1 + 1 + 1 + 1);
+        assert_eq!(assert_float_deltas_round_trip(&[bits(10.0); 8], &[bits(10.0); 8]), 1);
+        assert_eq!(assert_float_deltas_round_trip(&[bits(10.0), bits(7.5)], &[bits(12.0), bits(7.625)]), 1 + 1 + 1 + 1);
     }
 
     proptest! {
         /// Rounding must match `f64::round`, with which earlier versions encoded their log entries.
         #[test]
-        fn scaling_matches_f64_round(number: i64, shift in 0..64u32) {
+        fn scaling_floats_to_integers_rounds_like_f64_round(number: i64, shift in 0..64u32) {
             for (scale, divisor) in [(1e3, 1e3), (1e3, 2e3), (1e6, 1e6), (1e6, 2e6)] {
                 for value in [(number >> shift) as f64 / divisor, (number >> 11) as f64 / divisor, f64::from_bits(number as u64), -0.0] {
                     let int = (value * scale).round();
@@ -222,16 +222,16 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_float_bits_round_trip(pairs in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..40)) {
+        fn arbitrary_floats_round_trip_through_delta_encoding(pairs in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..40)) {
             let (bases, values): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
-            assert_round_trip(&bases, &values);
+            assert_float_deltas_round_trip(&bases, &values);
         }
 
         #[test]
-        fn decimals_round_trip(pairs in proptest::collection::vec((-5_000_000i64..5_000_000, -9_000i64..9_000), 0..40)) {
+        fn decimal_floats_round_trip_through_delta_encoding(pairs in proptest::collection::vec((-5_000_000i64..5_000_000, -9_000i64..9_000), 0..40)) {
             let bases: Vec<u64> = pairs.iter().map(|p| (p.0 as f64 / 1000.0).to_bits()).collect();
             let values: Vec<u64> = pairs.iter().map(|p| ((p.0 + p.1) as f64 / 1000.0).to_bits()).collect();
-            assert_round_trip(&bases, &values);
+            assert_float_deltas_round_trip(&bases, &values);
         }
     }
 }

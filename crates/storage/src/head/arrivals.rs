@@ -1,12 +1,13 @@
 //! The times at which delayed samples arrived at the shard. They are needed because the timestamps
 //! of imported samples do not show whether their series or their day is still being written.
 //!
-//! This is not stored and has no effect on apply: only the leader's choice of series to evict and each replica's background
-//! work read it. After a restart a series may be evicted, or a day sealed, once more than necessary.
+//! The arrival times are not persisted and do not affect how Raft log entries are applied: only the
+//! leader's choice of series to evict and each replica's background work read them. After a restart
+//! a series may be evicted, or a day sealed, once more than necessary.
 
 use std::collections::BTreeMap;
 
-use super::{Head, day_of, is_far_future};
+use super::{Head, day_number_of_timestamp, is_far_future};
 
 /// A sample that is older than this on arrival, in ms, counts as delayed. For other samples, the
 /// timestamp approximates the arrival time.
@@ -32,7 +33,7 @@ impl Head {
         if timestamp >= clock.saturating_sub(DELAYED_MS) {
             return;
         }
-        self.day_arrivals.0.insert(day_of(timestamp), clock);
+        self.day_arrivals.0.insert(day_number_of_timestamp(timestamp), clock);
         let source = &mut self.sources[source];
         source.arrivals.resize(source.slots.len(), i64::MIN);
         for slot in slots {
@@ -42,9 +43,9 @@ impl Head {
 
     /// Returns whether, at `clock`, `day` has been over for `window_ms` and has had no delayed
     /// sample for [`QUIET_MS`].
-    pub(crate) fn is_day_complete(&self, day: i64, window_ms: i64, clock: i64) -> bool {
+    pub(crate) fn has_day_stopped_receiving_samples(&self, day: i64, window_ms: i64, clock: i64) -> bool {
         let arrived = self.day_arrivals.0.get(&day);
-        day < day_of(clock.saturating_sub(window_ms))
+        day < day_number_of_timestamp(clock.saturating_sub(window_ms))
             && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
     }
 
@@ -54,12 +55,12 @@ impl Head {
     /// The arrival time no longer counts once an import has moved past the series. Otherwise the
     /// head would hold all series that ever existed in the months of history that are imported
     /// within the idle timeout.
-    pub(crate) fn last_write_time(&self, source: u32, slot: usize) -> i64 {
+    pub(crate) fn series_last_write_time(&self, source: u32, slot: usize) -> i64 {
         let source = &self.sources[source];
         let last = source.slots[slot].last_timestamp;
         match source.arrivals.get(slot) {
             Some(&arrived) if arrived > last && !is_far_future(arrived, self.clock) => {
-                if self.day_arrivals.has_import_moved_past_day(day_of(last), arrived) {
+                if self.day_arrivals.has_import_moved_past_day(day_number_of_timestamp(last), arrived) {
                     last
                 } else {
                     arrived

@@ -73,7 +73,8 @@ pub(crate) struct Exemplars {
     /// The sequence numbers of the exemplars that are visible to queries, ascending for each tenant
     /// and source (the series of one target).
     visible: HashMap<Owner, VecDeque<u64>>,
-    /// The keys of `visible`, ordered by their number of visible exemplars.
+    /// The keys of `visible` (a tenant and one of its targets), ordered by how many queryable
+    /// exemplars they have, to find the one to evict from.
     by_size: BTreeSet<(usize, Owner)>,
     n_visible: usize,
     /// The tenant and number of each exemplar removed since the last flush.
@@ -367,8 +368,8 @@ mod tests {
             }
         }
 
-        // An exemplar older than the last `WINDOW` ones (series 99) is ignored by the order check
-        // on every replica.
+        // The only exemplar of series 99 is not among the tenant's last `WINDOW` exemplars, so no
+        // replica uses it to reject an older exemplar as out of order.
         let old = exemplar_with_id(i64::MAX, 0.0, "x");
         let mut replicas = [0, usize::MAX].map(|max| Exemplars::new(ExemplarBudget::new(max)));
         for e in &mut replicas {

@@ -1,4 +1,5 @@
-//! Fences for scrapers: for each bucket of targets, the newest owners and the times at which they took over.
+//! Fencing of scrape writes: records, for each bucket of scrape targets, the epochs of the nodes
+//! that most recently took over scraping it and the times at which they did.
 //!
 //! A frozen or partitioned scraper may write long after another has taken over its targets. Its writes are rejected from the
 //! time at which the new owner began; scrapes that were due earlier are still accepted.
@@ -21,7 +22,7 @@ pub(crate) struct Fences {
 impl Fences {
     /// Returns whether the scrape that carries the fencing `token` must be rejected, because a
     /// newer owner had taken over its bucket of targets by the time it was due.
-    pub(crate) fn rejects_token(&self, token: &FencingToken) -> bool {
+    pub(crate) fn is_fencing_token_outdated(&self, token: &FencingToken) -> bool {
         let fences = self.buckets.get(&token.bucket);
         fences.into_iter().flatten().any(|(epoch, from)| *epoch > token.epoch && token.due >= *from)
     }
@@ -63,28 +64,28 @@ impl Fences {
 mod tests {
     use super::*;
 
-    fn scrape_fence_for_target_bucket_7(epoch: u64, from: i64) -> Fence {
+    fn example_scrape_ownership_fence(epoch: u64, from: i64) -> Fence {
         Fence { buckets: vec![7], epoch, from }
     }
 
     fn is_scrape_rejected(fences: &Fences, epoch: u64, due: i64) -> bool {
-        fences.rejects_token(&FencingToken { bucket: 7, epoch, due })
+        fences.is_fencing_token_outdated(&FencingToken { bucket: 7, epoch, due })
     }
 
     #[test]
-    fn older_owners_may_write_scrapes_due_before_the_fence() {
+    fn former_scraper_of_a_target_may_write_only_scrapes_due_before_the_takeover() {
         let mut fences = Fences::default();
         assert!(!is_scrape_rejected(&fences, 0, 1000));
-        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100));
+        fences.add_scrape_fence(&example_scrape_ownership_fence(5, 100));
         assert!(
             is_scrape_rejected(&fences, 4, 100)
                 && !is_scrape_rejected(&fences, 4, 99)
                 && !is_scrape_rejected(&fences, 5, 100)
         );
-        assert!(!fences.rejects_token(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
+        assert!(!fences.is_fencing_token_outdated(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
         // A scraper whose epoch is below those of both fences is rejected from the start time of
         // the earlier fence.
-        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(9, 200));
+        fences.add_scrape_fence(&example_scrape_ownership_fence(9, 200));
         assert!(
             is_scrape_rejected(&fences, 4, 150)
                 && !is_scrape_rejected(&fences, 5, 150)
@@ -95,23 +96,23 @@ mod tests {
     #[test]
     fn former_scrape_owners_stay_rejected_when_fences_are_added_or_merged() {
         let mut fences = Fences::default();
-        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100));
+        fences.add_scrape_fence(&example_scrape_ownership_fence(5, 100));
         assert!(
-            fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100))
-                && fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 120))
-                && !fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 90))
+            fences.contains_scrape_fence(&example_scrape_ownership_fence(5, 100))
+                && fences.contains_scrape_fence(&example_scrape_ownership_fence(5, 120))
+                && !fences.contains_scrape_fence(&example_scrape_ownership_fence(5, 90))
         );
         assert!(
-            !fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(6, 120))
+            !fences.contains_scrape_fence(&example_scrape_ownership_fence(6, 120))
                 && !fences.contains_scrape_fence(&Fence {
                     buckets: vec![7, 8],
-                    ..scrape_fence_for_target_bucket_7(5, 100)
+                    ..example_scrape_ownership_fence(5, 100)
                 })
         );
-        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 120));
+        fences.add_scrape_fence(&example_scrape_ownership_fence(5, 120));
         assert!(is_scrape_rejected(&fences, 4, 100));
         for epoch in 6..20 {
-            fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(epoch, epoch as i64 * 100));
+            fences.add_scrape_fence(&example_scrape_ownership_fence(epoch, epoch as i64 * 100));
         }
         assert_eq!(fences.iter().count(), MAX_FENCES_PER_BUCKET);
         assert!(

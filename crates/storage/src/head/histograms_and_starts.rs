@@ -50,11 +50,11 @@ impl SlotExtras {
 }
 
 impl Extras {
-    fn series_histograms_and_start_timestamps(&self, slot: u32) -> Option<&SlotExtras> {
+    fn histograms_and_start_timestamps_of_series(&self, slot: u32) -> Option<&SlotExtras> {
         self.slots.get(slot as usize)?.as_deref()
     }
 
-    fn series_histograms_and_start_timestamps_mut(&mut self, slot: u32) -> &mut SlotExtras {
+    fn histograms_and_start_timestamps_of_series_mut(&mut self, slot: u32) -> &mut SlotExtras {
         let at = slot as usize;
         if at >= self.slots.len() {
             self.slots.resize_with(at + 1, || None);
@@ -65,10 +65,10 @@ impl Extras {
     /// Records that the newest sample of the series at `slot` is a float. Its value is not stored
     /// here.
     pub(crate) fn record_float_sample(&mut self, slot: u32, timestamp: i64, start: i64) {
-        if start == 0 && self.series_histograms_and_start_timestamps(slot).is_none() {
+        if start == 0 && self.histograms_and_start_timestamps_of_series(slot).is_none() {
             return;
         }
-        let state = self.series_histograms_and_start_timestamps_mut(slot);
+        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         state.newest_histogram = None;
         state.record_start_timestamp(timestamp, start);
     }
@@ -82,7 +82,7 @@ impl Extras {
         start: i64,
     ) {
         self.open_bytes += histogram.memory_bytes();
-        let state = self.series_histograms_and_start_timestamps_mut(slot);
+        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         state.record_start_timestamp(timestamp, start);
         state.newest_histogram = Some(Arc::clone(&histogram));
         state.histograms.push((timestamp, histogram));
@@ -90,27 +90,27 @@ impl Extras {
 
     /// Returns the newest sample of the series at `slot` if it is a histogram.
     pub(crate) fn newest_histogram(&self, slot: u32) -> Option<&Arc<Histogram>> {
-        self.series_histograms_and_start_timestamps(slot)?.newest_histogram.as_ref()
+        self.histograms_and_start_timestamps_of_series(slot)?.newest_histogram.as_ref()
     }
 
     /// Returns the start timestamp of the newest sample of the series at `slot`, or 0 if it is
     /// unknown.
     pub(crate) fn newest_start_timestamp(&self, slot: u32) -> i64 {
-        self.series_histograms_and_start_timestamps(slot).map_or(0, |state| state.start)
+        self.histograms_and_start_timestamps_of_series(slot).map_or(0, |state| state.start)
     }
 
     /// Returns the start timestamp of the unsealed sample at `timestamp` of the series at `slot`,
     /// or 0 if it is unknown.
     pub(crate) fn start_timestamp_at(&self, slot: u32, timestamp: i64) -> i64 {
         let change = self
-            .series_histograms_and_start_timestamps(slot)
+            .histograms_and_start_timestamps_of_series(slot)
             .and_then(|state| state.start_changes.iter().rfind(|(from, _)| *from <= timestamp));
         change.map_or(0, |(_, start)| *start)
     }
 
     /// Returns the unsealed histogram at `timestamp` of the series at `slot`.
     pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let histograms = &self.series_histograms_and_start_timestamps(slot)?.histograms;
+        let histograms = &self.histograms_and_start_timestamps_of_series(slot)?.histograms;
         let position = histograms.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
         Some(&histograms[position].1)
     }
@@ -123,7 +123,7 @@ impl Extras {
         from: usize,
         out: &mut SeriesData,
     ) {
-        let Some(state) = self.series_histograms_and_start_timestamps(slot) else { return };
+        let Some(state) = self.histograms_and_start_timestamps_of_series(slot) else { return };
         let (Some(first), Some(last)) = (out.timestamps.get(from).copied(), out.timestamps.last().copied())
         else {
             return;
@@ -185,8 +185,8 @@ impl Extras {
         self.open_bytes >= MAX_OPEN_BYTES
     }
 
-    /// Returns the state that is persisted with the unsealed samples: the slot of each series, with
-    /// the start timestamp and histogram of its newest sample.
+    /// Returns, for each series, its index within the target and the start timestamp and histogram
+    /// of its newest sample. This state is persisted with the in-memory samples.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, i64, Option<&Histogram>)> {
         (0u32..).zip(&self.slots).filter_map(|(slot, state)| {
             state.as_ref().map(|s| (slot, s.start, s.newest_histogram.as_deref()))
@@ -196,7 +196,7 @@ impl Extras {
     /// Restores the start timestamp and histogram of the newest sample of the series at `slot`, as
     /// persisted from [`Extras::iter`].
     pub(crate) fn load_newest_sample(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
-        let state = self.series_histograms_and_start_timestamps_mut(slot);
+        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         (state.start, state.newest_histogram) = (start, newest);
     }
 
@@ -206,13 +206,13 @@ impl Extras {
         let has_only_floats = data.histograms.is_empty() && data.starts.is_empty();
         if has_only_floats
             && self
-                .series_histograms_and_start_timestamps(slot)
+                .histograms_and_start_timestamps_of_series(slot)
                 .is_none_or(|state| state.start_changes.is_empty())
         {
             return;
         }
 
-        let state = self.series_histograms_and_start_timestamps_mut(slot);
+        let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         let newest_start = state.start;
         for (row, timestamp) in data.timestamps.iter().enumerate() {
             state.record_start_timestamp(*timestamp, data.starts.get(row).copied().unwrap_or(0));
@@ -267,7 +267,7 @@ mod tests {
         let mut extras = Extras::default();
         extras.record_float_sample(0, 5, 0);
         assert!(
-            extras.series_histograms_and_start_timestamps(0).is_none(),
+            extras.histograms_and_start_timestamps_of_series(0).is_none(),
             "plain floats allocate no extras"
         );
 

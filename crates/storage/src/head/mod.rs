@@ -56,7 +56,7 @@ use tile::Tile;
 pub const DAY_MS: i64 = 86_400_000;
 
 /// Returns the day (partition) that contains `timestamp`.
-pub(crate) fn day_of(timestamp: i64) -> i64 {
+pub(crate) fn day_number_of_timestamp(timestamp: i64) -> i64 {
     timestamp.div_euclid(DAY_MS)
 }
 
@@ -66,8 +66,9 @@ const MAX_TILE_AGE_MS: u64 = 3_600_000;
 /// The interval in ms, by the leader times in the log, at which the age of tiles (in-memory sample
 /// blocks) is checked.
 const AGE_CHECK_MS: i64 = 60_000;
-/// A timestamp further ahead of the clock than this, in ms, is attributed to a wrong clock and does
-/// not block later samples. This is twice the limit that routers accept.
+/// A timestamp further ahead of the shard's clock than this, in ms, is attributed to a wrong clock,
+/// and does not make later samples of its series out of order. This is twice as far ahead as the
+/// nodes that route writes accept.
 const MAX_FUTURE_MS: i64 = 1_200_000;
 
 /// Returns whether `timestamp` is so far ahead of `clock` that it must come from a wrong clock.
@@ -90,8 +91,9 @@ pub(crate) struct Tombstone {
 }
 
 impl Tombstone {
-    /// Returns whether the tombstone hides the sample of series `series_ref` at `timestamp` on a
-    /// page sealed at log index `sequence`.
+    /// Returns whether the tombstone hides the sample of series `series_ref` at `timestamp`.
+    /// `sequence` is the Raft log index at which the sample's storage page was sealed; pages sealed
+    /// after the deletion are not affected.
     pub(crate) fn hides_sample(&self, series_ref: u64, sequence: u64, timestamp: i64) -> bool {
         sequence <= self.index
             && self.range.contains(timestamp)
@@ -121,7 +123,7 @@ pub(crate) struct Head {
     /// The shard's current time in ms: the newest leader wall-clock time in the applied log
     /// entries.
     pub(crate) clock: i64,
-    /// The retention floor in ms. Older samples are expired.
+    /// The retention cutoff timestamp in ms. Older samples are expired.
     pub(crate) floor: i64,
     /// The retention cutoffs of series that have a shorter retention than the shard.
     pub(crate) series_floors: Arc<SeriesFloors>,
@@ -129,10 +131,11 @@ pub(crate) struct Head {
     /// The first and last placement key (the hash that assigns a series to a shard) that the shard
     /// owns, or `None` until a log entry assigns the range.
     pub(crate) range: Option<(u64, u64)>,
-    /// A rolling hash over the applied entries and their outcomes.
+    /// A rolling hash over the applied Raft log entries and their outcomes.
     pub(crate) hash: u64,
-    /// The value of `clock` at the last series eviction, or `None` once a log entry has finalized
-    /// that eviction, so that the series may leave memory.
+    /// The shard's time in ms when series were last evicted from the head. Becomes `None` once a
+    /// later Raft log entry has finalized that eviction, after which the evicted series may leave
+    /// memory.
     pub(crate) evicted_at: Option<i64>,
     pub(crate) day_arrivals: arrivals::DayArrivals,
     /// The parts of the head that changed since the last flush.
@@ -157,7 +160,8 @@ pub(crate) struct Changes {
     pub(crate) fences: bool,
     pub(crate) retired: bool,
     pub(crate) series_floors: bool,
-    /// Whether a past day is waiting for the next flush before its day file can be written.
+    /// Whether the head holds the last samples of a past day, which must be flushed before that
+    /// day's file can be written.
     pub(crate) completes_day: bool,
     pub(crate) metadata: Vec<(u32, String)>,
     /// The tenant number and exemplar number of each exemplar added since the last flush.
@@ -206,8 +210,8 @@ impl Head {
 
     /// Marks a source (the series of one target) as changed since the last flush.
     pub(crate) fn mark_target_source_unflushed(&mut self, source: u32) {
-        // A scrape target may still refer to a source (group of series) that was removed from the
-        // head.
+        // The source may no longer exist: a scrape target can still refer to a source (group of
+        // series) that was removed from the head.
         if let Some(state) = self.sources.get_mut(source).filter(|state| !state.changed) {
             state.changed = true;
             self.changes.sources.push(source);
@@ -235,9 +239,10 @@ impl Head {
             // opened while the clock was wrongly in the future are closed too.
             if source.tile.is_some() && self.clock.abs_diff(source.tile_opened_at) >= MAX_TILE_AGE_MS {
                 self.close_open_sample_tile(id, index);
-                // After downtime, any log entry can advance the clock past midnight and close the
-                // last tiles (in-memory sample blocks) of past days.
-                self.changes.completes_day |= day_of(previous_clock) < day_of(self.clock);
+                // After downtime, any log entry can advance the shard's clock past midnight and
+                // close the last tiles (in-memory sample blocks) of past days. Record that those
+                // days need a flush before their day files can be written.
+                self.changes.completes_day |= day_number_of_timestamp(previous_clock) < day_number_of_timestamp(self.clock);
             }
         }
     }
@@ -294,7 +299,7 @@ impl Head {
             return false;
         };
         self.closed_queue.pop_front();
-        self.changes.sealed_bytes += source.replace_oldest_tile_with_pages(pages);
+        self.changes.sealed_bytes += source.replace_oldest_sample_buffer_with_encoded_pages(pages);
         true
     }
 
@@ -365,7 +370,7 @@ impl Head {
             self.mark_target_source_unflushed(source);
             self.sources[source].n_evicted += 1;
             let target = std::mem::take(&mut self.sources[source].slots[slot as usize].target);
-            self.targets.release_series_slot(target);
+            self.targets.release_target_ownership_of_series(target);
             self.series.evict(sid);
             self.changes.series.push(sid);
         }

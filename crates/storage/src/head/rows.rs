@@ -11,7 +11,7 @@ use super::out_of_order::{OutOfOrderExtras, OutOfOrderSample};
 use super::source::{NEVER, Source};
 use super::tile::Cell;
 
-/// The result of applying the samples of a row.
+/// The result of appending a row (one target's float samples at one timestamp) to the head.
 #[derive(Debug, Default)]
 pub(crate) struct RowOutcome {
     /// The number of samples that were stored, or already existed with the same value.
@@ -35,10 +35,11 @@ pub(crate) struct RowScratch {
 /// indexes within the source) are ascending, `values` are float bits, and `starts` are the start
 /// timestamps, if there are any.
 ///
-/// A sample newer than its slot's newest one is accepted. If the newest sample or the open tile has
-/// the same timestamp, equal bits succeed and different bits are rejected, so the first value wins.
-/// Any other sample is out of order and is stored with the log index as its sequence; readers take
-/// the lowest sequence.
+/// A sample newer than the newest one of its series is accepted. If that newest sample or the
+/// buffer of recent samples (the open tile) has the same timestamp, an equal value succeeds and a
+/// different one is rejected, so the first value wins. Any other sample is out of order and is
+/// stored with its Raft log index; among samples with the same timestamp, readers take the one with
+/// the lowest index.
 pub(crate) fn append_sample_row_to_head(
     source: &mut Source,
     timestamp: i64,

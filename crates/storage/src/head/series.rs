@@ -31,11 +31,11 @@ pub(crate) struct SeriesTable {
     n_active: usize,
 }
 
-fn split_hash(hash: u128) -> [u64; 2] {
+fn split_hash_into_u64_halves(hash: u128) -> [u64; 2] {
     [hash as u64, (hash >> 64) as u64]
 }
 
-fn table_hash(hash: [u64; 2], tenant: u32) -> u64 {
+fn series_table_hash(hash: [u64; 2], tenant: u32) -> u64 {
     (hash[0] ^ u64::from(tenant)).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ hash[1]
 }
 
@@ -63,7 +63,7 @@ impl SeriesTable {
     #[inline]
     pub(crate) fn add_series_to_hash_index(&mut self, sid: u32) {
         let series = &self.series;
-        let hash = |sid: &u32| table_hash(series[*sid].hash, series[*sid].tenant);
+        let hash = |sid: &u32| series_table_hash(series[*sid].hash, series[*sid].tenant);
         if !series[sid].evicted {
             self.by_hash.insert_unique(hash(&sid), sid, hash);
             self.n_active += 1;
@@ -79,7 +79,7 @@ impl SeriesTable {
         (source, slot): (u32, u32),
         evicted: bool,
     ) -> u32 {
-        let hash = split_hash(labels.hash128());
+        let hash = split_hash_into_u64_halves(labels.hash128());
         let series = Series { hash, series_ref, source, slot, tenant, evicted };
         let sid = self.series.insert(series);
         let block = series_ref as usize / REF_BLOCK_LEN;
@@ -96,12 +96,12 @@ impl SeriesTable {
         hash: u128,
         has_same_labels: impl Fn(u32) -> bool,
     ) -> Option<u32> {
-        let hash = split_hash(hash);
+        let hash = split_hash_into_u64_halves(hash);
         let is_match = |sid: &u32| {
             let series = &self.series[*sid];
             series.hash == hash && series.tenant == tenant && has_same_labels(*sid)
         };
-        self.by_hash.find(table_hash(hash, tenant), is_match).copied()
+        self.by_hash.find(series_table_hash(hash, tenant), is_match).copied()
     }
 
     /// Returns the position of the active series with this ref.
@@ -152,7 +152,7 @@ impl SeriesTable {
         series.evicted = true;
         let hash = series.hash;
         let tenant = series.tenant;
-        if let Ok(entry) = self.by_hash.find_entry(table_hash(hash, tenant), |other| *other == sid) {
+        if let Ok(entry) = self.by_hash.find_entry(series_table_hash(hash, tenant), |other| *other == sid) {
             entry.remove();
         }
         self.n_active -= 1;
@@ -178,7 +178,7 @@ impl SeriesTable {
             let table = &self.series;
             self.by_hash.shrink_to_fit(|sid| {
                 let series = &table[*sid];
-                table_hash(series.hash, series.tenant)
+                series_table_hash(series.hash, series.tenant)
             });
         }
     }
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_are_found_until_they_are_evicted() {
+    fn series_table_finds_series_until_they_are_evicted() {
         let mut table = SeriesTable::default();
         let labels = |i: u64| Labels::from_pairs([("i", i.to_string())]).unwrap();
         for i in 0..2_000u64 {

@@ -11,15 +11,15 @@ use super::histograms_and_starts::Extras;
 use super::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use super::slots::{has_bit, iter_set_bits};
 use super::tile::Tile;
-use super::{DAY_MS, day_of};
+use super::{DAY_MS, day_number_of_timestamp};
 use crate::page::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, SeriesInput, SharedPage,
 };
 
 /// The value of `Slot::last_timestamp` for a series that never had a sample.
 pub(crate) const NEVER: i64 = i64::MIN;
-/// The value of `Slot::series` if no series was ever assigned to the slot, or if its series has
-/// left memory.
+/// The value of `Slot::series` for an entry in a target's list of series that was never used, or
+/// whose series was evicted from memory.
 pub(crate) const NO_SERIES: u32 = u32::MAX;
 /// The maximum number of series slots in a source (the series of one target). A target with more
 /// series gets another source.
@@ -42,8 +42,8 @@ pub(crate) struct Slot {
 impl Slot {
     pub(crate) const EMPTY: Self = Self { last_timestamp: NEVER, bits: 0, series: NO_SERIES, target: 0 };
 
-    /// Returns whether a series was ever assigned to this slot, even if the series has since left
-    /// memory.
+    /// Returns whether this entry in a target's list of series was ever used for a series, even if
+    /// that series has since been evicted from memory.
     pub(crate) fn was_ever_assigned_series(&self) -> bool {
         self.series != NO_SERIES || self.last_timestamp != NEVER
     }
@@ -83,7 +83,7 @@ impl LazyPage {
 pub(crate) struct ClosedTile {
     pub(crate) tile: Arc<Tile>,
     pub(crate) extras: Option<Arc<Extras>>,
-    /// The log index of the entry that closed the tile.
+    /// The index of the Raft log entry that closed this sample buffer (tile) to further writes.
     pub(crate) sequence: u64,
 }
 
@@ -141,8 +141,9 @@ pub(crate) struct Source {
     /// The number of rows (samples of this target at one timestamp) applied so far.
     pub(crate) revision: u64,
     pub(crate) slots: Vec<Slot>,
-    /// For each series slot, the shard's clock (the newest leader time in its applied log) when the
-    /// last delayed sample arrived. Empty until the first one, and not persisted.
+    /// For each series of the target, the time at which it last received a delayed sample, by the
+    /// shard's clock (the newest leader timestamp in its applied log). Empty until the first such
+    /// sample, and not persisted.
     pub(crate) arrivals: Vec<i64>,
     /// A bitmap of the series slots in the last applied row (the target's samples at one
     /// timestamp).
@@ -153,8 +154,8 @@ pub(crate) struct Source {
     /// When `tile`, the buffer of recent samples, was opened, by the shard's clock (the newest
     /// leader time in its applied log).
     pub(crate) tile_opened_at: i64,
-    /// Whether the next tile (buffer of recent samples) starts in the sparse layout instead of the
-    /// dense one.
+    /// Whether the target's next buffer of recent samples (tile) starts in the sparse layout, which
+    /// keeps one list per series and suits series that do not share timestamps.
     pub(crate) next_tile_is_sparse: bool,
     /// The number of storage pages built from this target's samples so far.
     pub(crate) n_sealed_pages: u64,
@@ -242,7 +243,7 @@ impl Source {
 
     /// Replaces the oldest closed tile (sample buffer) with the `pages` encoded from it, and
     /// returns their total size in bytes.
-    pub(crate) fn replace_oldest_tile_with_pages(&mut self, pages: Vec<BuiltPage>) -> u64 {
+    pub(crate) fn replace_oldest_sample_buffer_with_encoded_pages(&mut self, pages: Vec<BuiltPage>) -> u64 {
         let mut total_bytes = 0;
         for BuiltPage { group, day, min_time, max_time, bytes } in pages {
             total_bytes += bytes.len() as u64;
@@ -428,7 +429,7 @@ pub(crate) fn encode_samples_into_pages(
             if let Ok(summary) = builder.finish_page(&mut bytes) {
                 let min_time = summary.min_time;
                 let max_time = summary.max_time;
-                emit(BuiltPage { group, day: day_of(min_time), min_time, max_time, bytes: bytes.into() });
+                emit(BuiltPage { group, day: day_number_of_timestamp(min_time), min_time, max_time, bytes: bytes.into() });
             }
             match next_page_start {
                 None => break,

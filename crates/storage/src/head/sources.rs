@@ -96,9 +96,10 @@ impl Source {
 }
 
 impl Head {
-    /// Retires a scrape source, so that no log entry after `index` refers to it, unless it has
-    /// gained a series since the leader selected it.
-    pub(crate) fn retire_evicted_scrape_source(&mut self, id: u32, index: u64) {
+    /// Retires a scrape source (the series of one target) whose series are all evicted, so that no
+    /// log entry after `index` refers to it. Does nothing if it has gained a series since the
+    /// leader chose to retire it.
+    pub(crate) fn retire_target_if_all_series_evicted(&mut self, id: u32, index: u64) {
         let has_ended = |sid: u32| sid == NO_SERIES || self.series.is_evicted(sid);
         if !self.sources.exists_and_is_not_retired(id)
             || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series))
@@ -108,7 +109,7 @@ impl Head {
 
         self.close_open_sample_tile(id, index);
         for slot in &mut self.sources[id].slots {
-            self.targets.release_series_slot(std::mem::take(&mut slot.target));
+            self.targets.release_target_ownership_of_series(std::mem::take(&mut slot.target));
         }
         self.mark_scrape_source_retired(id);
         self.changes.retired = true;

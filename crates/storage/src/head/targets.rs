@@ -18,7 +18,8 @@ pub(crate) struct Target {
     pub(crate) id: u64,
     /// The timestamp of the target's newest scrape, in ms.
     pub(crate) last_scrape: i64,
-    /// The number of series slots that this scrape target owns, as their last writer.
+    /// The number of in-memory series that this scrape target owns, which means that it was the
+    /// last target to write them.
     n_slots: u32,
     /// The sources (groups of series with the same tenant, job and instance) in which the scrape
     /// target may own series, ascending.
@@ -42,7 +43,7 @@ impl Targets {
 
     /// Returns the sources (groups of series with the same tenant, job and instance) in which
     /// scrape target `id` may own series.
-    pub(crate) fn series_sources_of_scrape_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn series_group_ids_of_scrape_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
         self.by_id.get(&id).into_iter().flat_map(|at| self.targets[*at as usize - 1].sources.iter().copied())
     }
 
@@ -60,10 +61,10 @@ impl Targets {
         self.by_id.insert(id, number);
     }
 
-    /// Records, while loading, that scrape target `number` owns one series of the series group
-    /// `source`. Must be called after all targets are loaded, in ascending order of `source`.
-    /// Returns `false` if `number` is out of range.
-    pub(crate) fn restore_series_slot_owner(&mut self, number: u32, source: u32) -> bool {
+    /// Records, while the head is loaded from disk, that scrape target `number` owns (was the last
+    /// to write) one series of the series group `source`. Must be called after all targets are
+    /// loaded, in ascending order of `source`. Returns `false` if `number` is out of range.
+    pub(crate) fn restore_target_ownership_of_series(&mut self, number: u32, source: u32) -> bool {
         let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.targets.get_mut(at)) else {
             return false;
         };
@@ -76,7 +77,7 @@ impl Targets {
 
     /// Finishes loading by freeing the numbers of the targets that own no slot. The lowest number
     /// is last in the free list.
-    pub(crate) fn finish_loading(&mut self) {
+    pub(crate) fn free_unused_target_numbers_after_load(&mut self) {
         self.free_numbers =
             (1..).zip(&self.targets).filter(|(_, t)| t.n_slots == 0).map(|(at, _)| at).collect();
         self.free_numbers.reverse();
@@ -90,15 +91,15 @@ impl Targets {
 
     /// Records that scrape target `number` no longer owns one of its series. Does nothing for 0,
     /// which stands for no target.
-    pub(crate) fn release_series_slot(&mut self, number: u32) {
+    pub(crate) fn release_target_ownership_of_series(&mut self, number: u32) {
         let Some(index) = (number as usize).checked_sub(1) else { return };
         let target = &mut self.targets[index];
         target.n_slots -= 1;
         if target.n_slots == 0 {
             self.by_id.remove(&target.id);
             *target = Target::default();
-            // The free list is sorted in descending order, so that the lowest target number is
-            // reused first, as it is after a reload.
+            // The list of unused target numbers is sorted in descending order, so that the lowest
+            // is reused first, as it is after the head is loaded from disk.
             let position = self.free_numbers.partition_point(|f| *f > number);
             self.free_numbers.insert(position, number);
         }
@@ -156,7 +157,7 @@ impl Targets {
                 if state.target != number {
                     let previous_owner = std::mem::replace(&mut state.target, number);
                     self.targets[number as usize - 1].n_slots += 1;
-                    self.release_series_slot(previous_owner);
+                    self.release_target_ownership_of_series(previous_owner);
                 }
             }
             let target = &mut self.targets[number as usize - 1];
@@ -197,7 +198,7 @@ impl Targets {
             target.sources = owned_sources;
             if target.n_slots == 0 {
                 target.n_slots = 1;
-                self.release_series_slot(number);
+                self.release_target_ownership_of_series(number);
             }
         }
 
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_slot_gets_one_staleness_marker() {
+    fn series_missing_from_a_scrape_gets_one_staleness_marker() {
         let mut sources = Sources::default();
         for id in 0..2 {
             sources.insert(id, crate::head::source::Source::new(0, id.into()));

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use hashbrown::HashSet;
 
-use super::day_of;
+use super::day_number_of_timestamp;
 use super::slots::has_bit;
 
 /// The number of rows (timestamps) at which a dense tile of samples is sealed into chunks, if its
@@ -19,7 +19,8 @@ use super::slots::has_bit;
 const TARGET_ROWS: usize = 32;
 /// The number of rows at which a dense tile is always sealed.
 const MAX_ROWS: usize = 128;
-/// The number of samples at which a sparse tile is always sealed.
+/// The number of samples at which a sparse tile (a target's unsealed samples, as one list per
+/// series) is always sealed into chunks.
 const MAX_SPARSE_SAMPLES: usize = 1 << 18;
 
 /// One sample among those of a timestamp, as (slot of its series, bits of the float value).
@@ -167,8 +168,8 @@ impl Tile {
         }
     }
 
-    /// Removes the samples with timestamps in `range` from the series whose slots are set in the
-    /// bitmap `slots`.
+    /// Removes the samples with timestamps in `range` from the series selected by `slots`, a bitmap
+    /// of series indexes within the target.
     pub(crate) fn remove_samples(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         match self {
             Self::Dense(dense) => {
@@ -212,8 +213,8 @@ impl Tile {
         }
     }
 
-    /// Returns whether the target's next tile of samples should use the sparse layout (one list per
-    /// series).
+    /// Returns whether the buffer for the target's next samples should use the sparse layout (one
+    /// list per series) instead of one row per timestamp.
     pub(crate) fn next_tile_is_sparse(&self) -> bool {
         match self {
             Self::Dense(_) => false,
@@ -254,7 +255,7 @@ impl Tile {
         let mut days = Vec::new();
         let mut last = None;
         let mut add = |timestamp: i64| {
-            let day = day_of(timestamp);
+            let day = day_number_of_timestamp(timestamp);
             if last.replace(day) != Some(day) && !days.contains(&day) {
                 days.push(day);
             }
@@ -284,7 +285,8 @@ impl Tile {
         }
     }
 
-    /// Returns the row timestamps of a dense tile, including rows that a deletion emptied.
+    /// Returns the timestamps of the buffer's rows, including rows that a deletion emptied. Empty
+    /// for the sparse layout, which has no rows.
     pub(crate) fn row_timestamps(&self) -> &[i64] {
         match self {
             Self::Dense(dense) => &dense.timestamps,
@@ -456,7 +458,7 @@ mod tests {
 
     use super::*;
 
-    fn samples_of_series_slot(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
+    fn read_series_samples_from_tile(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
         let mut timestamps = Vec::new();
         let mut values = Vec::new();
         tile.read_series(slot, &(i64::MIN..=i64::MAX), &mut timestamps, &mut values);
@@ -465,7 +467,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tile_matches_a_reference_map(
+        fn head_sample_buffer_returns_the_same_samples_as_a_reference_map(
             sparse in any::<bool>(),
             rows in proptest::collection::vec((0i64..40, proptest::collection::btree_map(0u32..70, any::<u64>(), 0..9)), 0..60),
         ) {
@@ -489,7 +491,7 @@ mod tests {
 
             for slot in 0..70 {
                 let expected: Vec<_> = model.get(&slot).into_iter().flatten().map(|(t, b)| (*t, *b)).collect();
-                prop_assert_eq!(samples_of_series_slot(&tile, slot), expected);
+                prop_assert_eq!(read_series_samples_from_tile(&tile, slot), expected);
                 for t in 0..40 {
                     prop_assert_eq!(tile.get_sample_bits(slot, t), model.get(&slot).and_then(|m| m.get(&t)).copied());
                 }
@@ -498,23 +500,23 @@ mod tests {
             tile.remove_samples(&[0b10], &(10..=20));
             let expected: Vec<_> =
                 model.get(&1).into_iter().flatten().filter(|(t, _)| !(10..=20).contains(*t)).map(|(t, b)| (*t, *b)).collect();
-            prop_assert_eq!(samples_of_series_slot(&tile, 1), expected);
+            prop_assert_eq!(read_series_samples_from_tile(&tile, 1), expected);
         }
     }
 
     #[test]
-    fn nearly_empty_rows_turn_a_tile_sparse() {
+    fn head_sample_buffer_switches_to_sparse_layout_when_rows_are_nearly_empty() {
         let mut tile = Tile::new(false, 100);
         for i in 0..20 {
             tile.insert_samples_at_timestamp(i, 100, &[(i as u32, 1)]);
         }
         assert!(tile.is_sparse());
         assert!(tile.next_tile_is_sparse());
-        assert_eq!(samples_of_series_slot(&tile, 7), [(7, 1)]);
+        assert_eq!(read_series_samples_from_tile(&tile, 7), [(7, 1)]);
     }
 
     #[test]
-    fn dense_tile_is_full_after_32_complete_rows() {
+    fn dense_head_sample_buffer_is_full_after_32_complete_scrapes() {
         let mut tile = Tile::new(false, 2);
         for i in 0..32 {
             assert!(!tile.is_full());

@@ -39,7 +39,7 @@ pub(super) struct ForwardIndex {
     blocks: Vec<Option<Box<Block>>>,
 }
 
-fn block_and_offset(ordinal: u32) -> (usize, usize) {
+fn forward_index_position_of_series(ordinal: u32) -> (usize, usize) {
     (ordinal as usize / BLOCK_LEN, ordinal as usize % BLOCK_LEN)
 }
 
@@ -50,7 +50,7 @@ impl ForwardIndex {
         reason = "256 series' pairs are far below 4 GiB; low bits are wanted"
     )]
     pub(super) fn insert(&mut self, ordinal: u32, pairs: &[u32]) {
-        let (block, offset) = block_and_offset(ordinal);
+        let (block, offset) = forward_index_position_of_series(ordinal);
         if self.blocks.len() <= block {
             self.blocks.resize_with(block + 1, || None);
         }
@@ -75,7 +75,7 @@ impl ForwardIndex {
 
     /// Removes the label pairs of series `ordinal`.
     pub(super) fn remove(&mut self, ordinal: u32) {
-        let (block_index, offset) = block_and_offset(ordinal);
+        let (block_index, offset) = forward_index_position_of_series(ordinal);
         let Some(slot) = self.blocks.get_mut(block_index) else { return };
         let Some(block) = slot else { return };
         if block.offsets[offset] != ABSENT {
@@ -94,7 +94,7 @@ impl ForwardIndex {
     /// empty if the series is absent.
     #[inline]
     pub(super) fn label_pair_numbers(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
-        let (block, offset) = block_and_offset(ordinal);
+        let (block, offset) = forward_index_position_of_series(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);
         let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[]));
         let mut remaining = take_varint(&mut rest).unwrap_or(0);

@@ -17,7 +17,8 @@ use super::values::{LabelValues, ValueRef};
 use super::{IndexError, SeriesIndex, TermsWithSeries, seal};
 use crate::blocks::Blocks;
 
-/// The number of label values that are processed per batch, so that their cache misses overlap.
+/// The number of label values that an index lookup processes per batch, so that their CPU cache
+/// misses overlap.
 const VALUE_BATCH_LEN: usize = 128;
 
 /// The index of a growing set of series.
@@ -35,7 +36,8 @@ pub struct MemIndex {
     hasher: DefaultHashBuilder,
     all_series: RoaringBitmap,
     forward: ForwardIndex,
-    /// The number of series inserted since the bitmaps were last optimized.
+    /// The number of series inserted since the postings bitmaps were last converted to their
+    /// smallest representation.
     inserts_since_optimize: u64,
 }
 
@@ -50,12 +52,12 @@ pub(super) struct LabelPair {
     pub(super) name: u32,
     value: ValueRef,
     pub(super) postings: Postings,
-    /// The first and last series ordinal in the postings. They are cached here because reading them
-    /// from the postings takes up to three cache misses.
+    /// The lowest and highest series ordinal (id in the index) in the postings. They are copied
+    /// here because reading them from the postings takes up to three CPU cache misses.
     first: u32,
     last: u32,
-    /// The start of a run of consecutive ordinals at the end of the postings: every ordinal from
-    /// here to `last` is present.
+    /// The start of the run of consecutive series ordinals (ids in the index) at the end of the
+    /// postings: every ordinal from here to `last` is present.
     tail_run_start: u32,
 }
 
@@ -92,8 +94,9 @@ impl MemIndex {
         self.pair_numbers.len()
     }
 
-    /// Adds the series `ordinal`. An existing series keeps its labels. Ascending ordinals are the
-    /// cheapest; memory grows with the highest ordinal (8 bytes per 256).
+    /// Adds the series with the id `ordinal` and these `labels` to the index. An existing series
+    /// keeps its labels. Ascending ids are the cheapest to add; memory grows with the highest id (8
+    /// bytes per 256).
     pub fn insert(&mut self, ordinal: u32, labels: &Labels) {
         if !self.all_series.insert(ordinal) {
             return;
@@ -119,7 +122,7 @@ impl MemIndex {
         }
 
         self.forward.insert(ordinal, if overflow.is_empty() { &pairs[..len] } else { &overflow });
-        self.count_inserts_and_optimize_if_due(1);
+        self.count_inserts_and_optimize_bitmaps_if_due(1);
     }
 
     /// Adds new series with consecutive ordinals, starting at `first`. Adjacent series share most
@@ -129,8 +132,9 @@ impl MemIndex {
         first: u32,
         series: impl IntoIterator<Item = &'a Labels>,
     ) {
-        // For each label position of the previous series, `runs` holds the label pair and the first
-        // ordinal of its run, and `numbers` holds the pair's number.
+        // A run is a sequence of adjacent series with the same label pair at the same position. For
+        // each label of the previous series, `runs` holds the pair and the first series of its run,
+        // and `numbers` holds the pair's id.
         let mut runs = Vec::new();
         let mut numbers = Vec::new();
         let mut ordinal = first;
@@ -158,18 +162,18 @@ impl MemIndex {
             self.pairs[number].add_ordinal_range_to_postings(start, ordinal - 1);
         }
         let added = self.all_series.insert_range(first..ordinal);
-        self.count_inserts_and_optimize_if_due(added);
+        self.count_inserts_and_optimize_bitmaps_if_due(added);
     }
 
-    fn count_inserts_and_optimize_if_due(&mut self, n_series: u64) {
+    fn count_inserts_and_optimize_bitmaps_if_due(&mut self, n_series: u64) {
         self.inserts_since_optimize += n_series;
         if self.inserts_since_optimize >= 1024 && self.inserts_since_optimize * 4 >= self.all_series.len() {
             self.optimize_bitmaps();
         }
     }
 
-    /// Converts the bitmaps to their smallest representation. Runs automatically each time the
-    /// index has grown by a third.
+    /// Converts the postings bitmaps to their smallest representation. Runs automatically each time
+    /// the index has grown by a third.
     pub fn optimize_bitmaps(&mut self) {
         self.inserts_since_optimize = 0;
         self.all_series.optimize();
@@ -178,8 +182,8 @@ impl MemIndex {
         }
     }
 
-    /// Removes the series `ordinal` and returns whether it existed. For many series,
-    /// [`Self::remove_series_set`] is cheaper.
+    /// Removes the series with the id `ordinal` from the index and returns whether it existed. For
+    /// many series, [`Self::remove_series_set`] is cheaper.
     pub fn remove(&mut self, ordinal: u32) -> bool {
         let exists = self.all_series.contains(ordinal);
         if exists {
@@ -237,9 +241,9 @@ impl MemIndex {
         }
     }
 
-    /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`). Appends nothing
-    /// if the series is absent.
-    pub fn append_label_bytes(&self, ordinal: u32, out: &mut Vec<u8>) {
+    /// Appends the encoded labels (`Labels::as_bytes`) of the series with the id `ordinal` to
+    /// `out`. Appends nothing if the series is absent.
+    pub fn append_encoded_series_labels(&self, ordinal: u32, out: &mut Vec<u8>) {
         for number in self.forward.label_pair_numbers(ordinal) {
             let (name, value) = self.label_name_and_value(&self.pairs[number]);
             push_label_pair(out, name, value);
@@ -247,10 +251,10 @@ impl MemIndex {
     }
 
     fn series_labels(&self, ordinal: u32) -> Labels {
-        self.labels_from_pairs(self.forward.label_pair_numbers(ordinal))
+        self.labels_from_label_pair_ids(self.forward.label_pair_numbers(ordinal))
     }
 
-    fn labels_from_pairs(&self, pairs: impl Iterator<Item = u32>) -> Labels {
+    fn labels_from_label_pair_ids(&self, pairs: impl Iterator<Item = u32>) -> Labels {
         Labels::from_sorted_pairs(pairs.map(|number| self.label_name_and_value(&self.pairs[number])))
     }
 
@@ -263,7 +267,7 @@ impl MemIndex {
 
     /// Returns a function that reads the labels of an existing series: all labels, or only those in
     /// `names`.
-    pub(crate) fn label_reader(&self, names: Option<&[String]>) -> impl FnMut(u32) -> Labels + '_ {
+    pub(crate) fn series_labels_lookup_fn(&self, names: Option<&[String]>) -> impl FnMut(u32) -> Labels + '_ {
         let numbers = |names: &[String]| {
             let existing_names = names.iter().filter_map(|name| self.name_numbers.get(name.as_str()));
             let mut numbers: Vec<u32> = existing_names.copied().collect();
@@ -272,7 +276,8 @@ impl MemIndex {
         };
         let wanted = names.map(numbers);
 
-        // Adjacent series mostly have the same projected labels, and then share one allocation.
+        // Adjacent series mostly have the same values for the requested labels, so the previous
+        // result is reused and they share one allocation.
         let mut pairs = Vec::new();
         let mut last_pairs = Vec::new();
         let mut last_labels = Labels::empty();
@@ -282,15 +287,15 @@ impl MemIndex {
             let is_wanted = |pair: &u32| wanted.binary_search(&self.pairs[*pair].name).is_ok();
             pairs.extend(self.forward.label_pair_numbers(ordinal).filter(is_wanted));
             if pairs != last_pairs {
-                last_labels = self.labels_from_pairs(pairs.iter().copied());
+                last_labels = self.labels_from_label_pair_ids(pairs.iter().copied());
                 std::mem::swap(&mut pairs, &mut last_pairs);
             }
             last_labels.clone()
         }
     }
 
-    /// Prefetches the label pairs of the series `ordinals` into the CPU cache, so that their cache
-    /// misses overlap.
+    /// Prefetches the label pairs of the series with the ids `ordinals` into the CPU cache, so that
+    /// the memory accesses run in parallel rather than one by one.
     pub(crate) fn prefetch_label_pairs(&self, ordinals: impl Iterator<Item = u32>) {
         std::hint::black_box(
             ordinals.filter_map(|ordinal| self.forward.label_pair_numbers(ordinal).next()).max(),
@@ -315,20 +320,21 @@ impl MemIndex {
         (0..).zip(&self.names).filter(|(_, name)| name.values.len() > 0)
     }
 
-    pub(super) fn series_bitmap(&self) -> &RoaringBitmap {
+    pub(super) fn all_series_ids_bitmap(&self) -> &RoaringBitmap {
         &self.all_series
     }
 
-    pub(super) fn label_pair_by_number(&self, number: u32) -> &LabelPair {
+    pub(super) fn label_pair_by_id(&self, number: u32) -> &LabelPair {
         &self.pairs[number]
     }
 
-    /// Returns the label pair numbers of a series, ordered by label name.
-    pub(super) fn series_pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
+    /// Returns the ids of the interned label pairs of a series, ordered by label name.
+    pub(super) fn label_pair_ids_of_series(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         self.forward.label_pair_numbers(ordinal)
     }
 
-    /// Returns the number of the label pair, and interns the pair if it is new.
+    /// Returns the id of the label pair with this name and value, and interns the pair if it is
+    /// new.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
     fn intern_label_pair(&mut self, name: &str, value: &str) -> u32 {
         let name_number = match self.name_numbers.get(name) {
@@ -361,7 +367,7 @@ impl MemIndex {
         number
     }
 
-    /// Returns the number of the label pair with this name and value. `hash` must come from
+    /// Returns the id of the interned label pair with this name and value. `hash` must come from
     /// [`hash_label_pair`].
     fn find_label_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
         let is_same_pair = |pair: &LabelPair| pair.name == name && self.label_name_and_value(pair).1 == value;
@@ -419,9 +425,10 @@ impl IndexView for MemIndex {
         Ok(())
     }
 
-    /// Processes the label values in batches, so that their cache misses overlap. The series with
-    /// one value mostly have consecutive ordinals, in which case its postings need not be read.
-    fn label_values_with_last_series(
+    /// Processes the label values in batches, so that their CPU cache misses overlap. The series
+    /// that share a label value mostly have consecutive ids, in which case the value's postings
+    /// need not be read.
+    fn label_values_with_highest_series_ordinal(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
@@ -438,8 +445,8 @@ impl IndexView for MemIndex {
         let pair_of = |value: &ValueRef| &self.pairs[value.pair];
 
         for batch in values.iter_batches(VALUE_BATCH_LEN) {
-            // Filters by the series in `within` before calling `is_wanted`, because `within` is the
-            // more selective filter.
+            // Drop the label values that no series in `within` can have before calling the
+            // predicate `is_wanted`, because `within` is the more selective filter.
             if let Some(set) = within {
                 candidates.extend(batch.iter().map(pair_of).map(|pair| (pair, pair.last)));
                 candidates.retain_mut(|(pair, last)| {
@@ -496,7 +503,7 @@ impl SeriesIndex for MemIndex {
     }
 
     fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-        query::select_series(self, matchers)
+        query::select_series_by_matchers(self, matchers)
     }
 
     fn find_label_names_or_values(
@@ -505,7 +512,7 @@ impl SeriesIndex for MemIndex {
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
-        query::find_label_terms_with_example_series(self, terms, within, is_wanted)
+        query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
     }
 
     fn series_with_label_name_or_value(
@@ -517,7 +524,7 @@ impl SeriesIndex for MemIndex {
     }
 
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
-        query::label_digest(self)
+        query::summarize_label_names_and_values(self)
     }
 
     fn visit_labels(

@@ -162,7 +162,7 @@ impl PostingsView<'_> {
 
     pub(super) fn into_bitmap(self) -> RoaringBitmap {
         match self {
-            Self::Few(few) => collect_bitmap(few.iter().copied()),
+            Self::Few(few) => collect_ids_into_bitmap(few.iter().copied()),
             Self::Many(many) => many.into_owned(),
         }
     }
@@ -170,7 +170,7 @@ impl PostingsView<'_> {
     /// Returns the series that are both in the postings and in `set`.
     pub(super) fn intersect(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
-            Self::Few(few) => collect_bitmap(few.iter().copied().filter(|id| set.contains(*id))),
+            Self::Few(few) => collect_ids_into_bitmap(few.iter().copied().filter(|id| set.contains(*id))),
             Self::Many(many) => &**many & set,
         }
     }
@@ -198,7 +198,7 @@ impl PostingsView<'_> {
 }
 
 /// Builds a bitmap from `ids`. This is fastest if they are ascending.
-pub(super) fn collect_bitmap(ids: impl Iterator<Item = u32> + Clone) -> RoaringBitmap {
+pub(super) fn collect_ids_into_bitmap(ids: impl Iterator<Item = u32> + Clone) -> RoaringBitmap {
     RoaringBitmap::from_sorted_iter(ids.clone()).unwrap_or_else(|_| ids.collect())
 }
 
@@ -232,7 +232,7 @@ impl<'w> PostingsUnion<'w> {
 
     pub(super) fn into_union_bitmap(mut self) -> RoaringBitmap {
         self.few.sort_unstable();
-        self.many |= collect_bitmap(self.few.iter().copied());
+        self.many |= collect_ids_into_bitmap(self.few.iter().copied());
         if let Some(set) = self.within {
             self.many &= set;
         }
@@ -265,7 +265,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fast_paths_match_plain_intersection(postings in arbitrary_bitmap(), within in arbitrary_bitmap()) {
+        fn optimized_postings_operations_match_plain_bitmap_intersection(postings in arbitrary_bitmap(), within in arbitrary_bitmap()) {
             let both = &postings & &within;
             for ids in [PostingsView::Few(postings.iter().collect()), PostingsView::Many(Cow::Borrowed(&postings))] {
                 prop_assert_eq!(ids.last_series_ordinal_in_intersection(&within), both.max());

@@ -11,7 +11,7 @@ use model::seam::Terms;
 use model::{MatchOp, Matcher};
 use roaring::RoaringBitmap;
 
-use super::postings::{PostingsUnion, PostingsView, collect_bitmap};
+use super::postings::{PostingsUnion, PostingsView, collect_ids_into_bitmap};
 use super::{IndexError, TermsWithSeries};
 
 /// A callback that receives a label value and a function that loads its postings. Returns whether
@@ -19,23 +19,25 @@ use super::{IndexError, TermsWithSeries};
 pub(super) type ValueVisitor<'a, 'i> =
     dyn FnMut(&str, &dyn Fn() -> Result<PostingsView<'i>, IndexError>) -> Result<bool, IndexError> + 'a;
 
-/// A callback that receives a series' ordinal and the numbers of its label names and values,
-/// ordered by name. Returns whether to continue.
+/// A callback that receives a series' number in the index and its labels, as pairs of
+/// index-specific name and value numbers ordered by name. Returns whether to continue.
 pub(super) type PairsVisitor<'a> = dyn FnMut(u32, &[(u32, u32)]) -> Result<bool, IndexError> + 'a;
 
 /// The low-level index access that the queries in this module need. Names and values are identified
 /// by index-specific numbers.
 pub(super) trait IndexView {
-    /// The cost of reading the label pairs of one series, relative to testing one label value and
-    /// adding its postings to a union.
+    /// The cost of reading one series' labels from the index, in units of the cost of matching one
+    /// label value and merging its postings list. Queries use it to choose the cheaper way to apply
+    /// a matcher.
     const PAIRS_COST: u64;
     /// Returns the ordinals (index-specific numbers) of all series in the label index.
     fn all_series_ordinals(&self) -> &RoaringBitmap;
-    /// Returns the number of a label name, if any series has it.
+    /// Returns the number that identifies the label `name` in this index, or `None` if no series
+    /// has the label.
     fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError>;
     /// Visits all label names in ascending order.
     fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError>;
-    /// Returns the number of values of a label name.
+    /// Returns how many distinct values the label with the number `name` has.
     fn label_value_count(&self, name: u32) -> Result<usize, IndexError>;
     /// Returns the series that have this label pair.
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError>;
@@ -46,9 +48,9 @@ pub(super) trait IndexView {
         prefix: &str,
         visit: &mut ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError>;
-    /// Returns the values of label `name` that pass `is_wanted`, each with the highest series
-    /// ordinal that has it (among those `within`, if set).
-    fn label_values_with_last_series(
+    /// Returns the values of the label `name` that pass `is_wanted`, each with the highest-numbered
+    /// series that has it. If `within` is set, only those series are considered.
+    fn label_values_with_highest_series_ordinal(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
@@ -57,7 +59,7 @@ pub(super) trait IndexView {
         let mut found = TermsWithSeries::default();
         self.visit_label_values(name, "", &mut |value, ids| {
             if is_wanted(value) {
-                found.add_label_name_or_value(value, last_series_ordinal_in_set(&ids()?, within));
+                found.add_label_name_or_value(value, highest_series_ordinal_in_postings(&ids()?, within));
             }
             Ok(true)
         })?;
@@ -99,7 +101,7 @@ fn matchable_label_values(matcher: &Matcher) -> ValueBound<'_> {
 }
 
 /// Returns the series that satisfy all matchers.
-pub(super) fn select_series<V: IndexView>(
+pub(super) fn select_series_by_matchers<V: IndexView>(
     view: &V,
     matchers: &[Matcher],
 ) -> Result<RoaringBitmap, IndexError> {
@@ -141,8 +143,8 @@ pub(super) fn select_series<V: IndexView>(
     for (matcher, name) in requiring_label {
         result = Some(match result {
             Some(set) if set.is_empty() => return Ok(set),
-            Some(set) if is_filtering_series_cheaper(view, &set, matcher, name)? => {
-                filter_by_matcher(view, &set, matcher, name)?
+            Some(set) if is_matching_per_series_cheaper_than_postings(view, &set, matcher, name)? => {
+                filter_series_by_matcher(view, &set, matcher, name)?
             }
             Some(set) => select_series_by_label_value(view, matcher, name, true, Some(&set))?,
             None => select_series_by_label_value(view, matcher, name, true, None)?,
@@ -160,8 +162,8 @@ pub(super) fn select_series<V: IndexView>(
             }
         } else if matches!(matchable_label_values(matcher), ValueBound::Anything) {
             // `=~".*"` excludes no series.
-        } else if is_filtering_series_cheaper(view, &result, matcher, name)? {
-            result = filter_by_matcher(view, &result, matcher, name)?;
+        } else if is_matching_per_series_cheaper_than_postings(view, &result, matcher, name)? {
+            result = filter_series_by_matcher(view, &result, matcher, name)?;
         } else {
             result -= select_series_by_label_value(view, matcher, name, false, Some(&result))?;
         }
@@ -169,7 +171,7 @@ pub(super) fn select_series<V: IndexView>(
     Ok(result)
 }
 
-fn is_filtering_series_cheaper<V: IndexView>(
+fn is_matching_per_series_cheaper_than_postings<V: IndexView>(
     view: &V,
     set: &RoaringBitmap,
     matcher: &Matcher,
@@ -180,8 +182,9 @@ fn is_filtering_series_cheaper<V: IndexView>(
     let values = match matchable_label_values(matcher) {
         ValueBound::One => 1,
         ValueBound::Set(values) => values.len() as u64,
-        // Counting the values with the prefix may compare it with all unsorted values, which is not
-        // worth it for a handful of series.
+        // Count the label values with the prefix only if the result could change the choice.
+        // Counting may compare the prefix with every unsorted value, which is not worth it when
+        // only a handful of series are to be filtered.
         ValueBound::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) => {
             let mut count = 0;
             view.visit_label_values(name, prefix, &mut |_, _| {
@@ -196,7 +199,7 @@ fn is_filtering_series_cheaper<V: IndexView>(
 }
 
 /// Returns the series in `set` that satisfy the matcher, testing each series separately.
-fn filter_by_matcher<V: IndexView>(
+fn filter_series_by_matcher<V: IndexView>(
     view: &V,
     set: &RoaringBitmap,
     matcher: &Matcher,
@@ -223,7 +226,7 @@ fn filter_by_matcher<V: IndexView>(
         }
         Ok(true)
     })?;
-    Ok(collect_bitmap(result.iter().copied()))
+    Ok(collect_ids_into_bitmap(result.iter().copied()))
 }
 
 /// Returns the series (among those `within`, if set) that have a value of the label `name` that the
@@ -237,8 +240,8 @@ fn select_series_by_label_value<V: IndexView>(
 ) -> Result<RoaringBitmap, IndexError> {
     let mut union = PostingsUnion::new(within);
     let negated = matches!(matcher.match_op(), MatchOp::NotEqual | MatchOp::NotRegex);
-    // True if the wanted label values are those that the matcher's string or regular expression
-    // matches, ignoring negation.
+    // True if the label values to select are those that equal the matcher's string or match its
+    // regular expression; false if they are all the others.
     let wants_expression_matches = negated != should_match;
 
     let (prefix, accepts_all) = match matchable_label_values(matcher) {
@@ -266,7 +269,7 @@ fn select_series_by_label_value<V: IndexView>(
 
 /// Returns the label names or values that pass `is_wanted`, each with a series that has it.
 /// Implements [`super::SeriesIndex::find_label_names_or_values`].
-pub(super) fn find_label_terms_with_example_series<V: IndexView>(
+pub(super) fn find_label_names_or_values_with_example_series<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
@@ -278,11 +281,11 @@ pub(super) fn find_label_terms_with_example_series<V: IndexView>(
     let Some(name) = view.find_label_name_number(name)? else { return Ok(TermsWithSeries::default()) };
     let n_values = view.label_value_count(name)? as u64;
     let Some(small_set) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
-        return view.label_values_with_last_series(name, within, is_wanted);
+        return view.label_values_with_highest_series_ordinal(name, within, is_wanted);
     };
 
     let mut found = TermsWithSeries::default();
-    for (value, series) in last_series_ordinal_by_label(view, small_set, |(pair_name, value)| {
+    for (value, series) in highest_series_ordinal_per_label(view, small_set, |(pair_name, value)| {
         (*pair_name == name).then_some(*value)
     })? {
         let value = view.label_value_text(name, value)?;
@@ -300,14 +303,14 @@ fn label_names_with_example_series<V: IndexView>(
 ) -> Result<TermsWithSeries, IndexError> {
     let small_set = within.filter(|set| set.len() <= 1024);
     let last_by_name =
-        small_set.map(|set| last_series_ordinal_by_label(view, set, |(name, _)| Some(*name))).transpose()?;
+        small_set.map(|set| highest_series_ordinal_per_label(view, set, |(name, _)| Some(*name))).transpose()?;
 
     let mut found = TermsWithSeries::default();
     for (number, name) in sorted_label_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
         let mut series = last_by_name.as_ref().and_then(|last_by_name| last_by_name.get(&number).copied());
         if last_by_name.is_none() {
             view.visit_label_values(number, "", &mut |_, ids| {
-                series = last_series_ordinal_in_set(&ids()?, within);
+                series = highest_series_ordinal_in_postings(&ids()?, within);
                 Ok(series.is_none())
             })?;
         }
@@ -316,13 +319,13 @@ fn label_names_with_example_series<V: IndexView>(
     Ok(found)
 }
 
-fn last_series_ordinal_in_set(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
+fn highest_series_ordinal_in_postings(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
     within.map_or_else(|| ids.last(), |set| ids.last_series_ordinal_in_intersection(set))
 }
 
-/// Reads the label pairs of each series in `small_set`, and returns the highest series ordinal for
-/// each key that `key_of` derives from a pair.
-fn last_series_ordinal_by_label<V: IndexView>(
+/// Reads the labels of each series in `small_set`. `key_of` maps a label pair to a key, such as its
+/// name or value; returns the highest-numbered series for each key.
+fn highest_series_ordinal_per_label<V: IndexView>(
     view: &V,
     small_set: &RoaringBitmap,
     key_of: impl Fn(&(u32, u32)) -> Option<u32>,
@@ -368,12 +371,12 @@ fn sorted_label_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, Inde
 
 /// Returns a digest of all label names and values. The values of a name are not read if they exceed
 /// the digest's limit.
-pub(super) fn label_digest<V: IndexView>(view: &V) -> Result<Digest, IndexError> {
+pub(super) fn summarize_label_names_and_values<V: IndexView>(view: &V) -> Result<Digest, IndexError> {
     let mut digest = Digest::default();
     for (number, name) in sorted_label_names(view)? {
         let is_within_limit = view.label_value_count(number)? <= Digest::max_listed_label_values(&name);
         let values = is_within_limit
-            .then(|| find_label_terms_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true))
+            .then(|| find_label_names_or_values_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true))
             .transpose()?;
         digest.add_label_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }

@@ -72,11 +72,11 @@ pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8
             for (index_in_group, value) in group_values.iter().enumerate() {
                 value_numbers
                     .insert(value.pair, try_convert_to_u32(group * VALUES_PER_GROUP + index_in_group)?);
-                let pair = index.label_pair_by_number(value.pair);
+                let pair = index.label_pair_by_id(value.pair);
                 let value = name.values[*value].as_bytes();
                 let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
-                varint::push(&mut block, shared as u64);
-                varint::push(&mut block, (value.len() - shared) as u64);
+                varint::push_varint(&mut block, shared as u64);
+                varint::push_varint(&mut block, (value.len() - shared) as u64);
                 block.extend_from_slice(&value[shared..]);
                 write_postings(pair.postings.as_postings_view(), &mut block, &mut postings)?;
                 previous = value;
@@ -93,7 +93,7 @@ pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8
     let mut shapes: HashMap<Vec<u32>, u32> = HashMap::new();
     let mut shape_bytes = Vec::new();
     let forward = encode_forward_index(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
-    let all_series = index.series_bitmap();
+    let all_series = index.all_series_ids_bitmap();
     let mut header = vec![
         try_convert_to_u32(names.len())?,
         try_convert_to_u32(try_convert_to_usize(all_series.len())?)?,
@@ -132,13 +132,13 @@ fn write_postings(
     let start = postings.len();
     let kind = match ids {
         PostingsView::Few(few) if few.len() == 1 => {
-            varint::push(block, u64::from(few[0]) << 2 | SINGLE);
+            varint::push_varint(block, u64::from(few[0]) << 2 | SINGLE);
             return Ok(());
         }
         PostingsView::Few(few) => {
             let mut previous = 0;
             for id in &*few {
-                varint::push(postings, u64::from(id - previous));
+                varint::push_varint(postings, u64::from(id - previous));
                 previous = *id;
             }
             LIST
@@ -148,7 +148,7 @@ fn write_postings(
             BITMAP
         }
     };
-    varint::push(block, ((postings.len() - start) as u64) << 2 | kind);
+    varint::push_varint(block, ((postings.len() - start) as u64) << 2 | kind);
     Ok(())
 }
 
@@ -160,7 +160,7 @@ fn encode_forward_index(
     shape_bytes: &mut Vec<u8>,
 ) -> Result<Vec<u8>, IndexError> {
     let missing = IndexError::Format("pair of a series");
-    let all_series = index.series_bitmap();
+    let all_series = index.all_series_ids_bitmap();
     let groups = try_convert_to_usize(all_series.len())?.div_ceil(SERIES_PER_GROUP);
     let mut out = vec![0; 4 * groups];
     let mut shape = Vec::new();
@@ -177,8 +177,8 @@ fn encode_forward_index(
 
         shape.clear();
         values.clear();
-        for number in index.series_pairs(ordinal) {
-            let name = index.label_pair_by_number(number).name;
+        for number in index.label_pair_ids_of_series(ordinal) {
+            let name = index.label_pair_by_id(number).name;
             shape.push(*name_numbers.get(&name).ok_or(missing.clone())?);
             values.push(*value_numbers.get(&number).ok_or(missing.clone())?);
         }
@@ -187,8 +187,8 @@ fn encode_forward_index(
             Some(number) => *number,
             None => {
                 let number = try_convert_to_u32(shapes.len())?;
-                varint::push(shape_bytes, shape.len() as u64);
-                shape.iter().for_each(|name| varint::push(shape_bytes, u64::from(*name)));
+                varint::push_varint(shape_bytes, shape.len() as u64);
+                shape.iter().for_each(|name| varint::push_varint(shape_bytes, u64::from(*name)));
                 shapes.insert(shape.clone(), number);
                 number
             }
@@ -201,12 +201,12 @@ fn encode_forward_index(
             for (i, (value, previous)) in values.iter().zip(&previous_values).enumerate() {
                 if value != previous {
                     out[bitmap + i / 8] |= 1 << (i % 8);
-                    varint::push(&mut out, u64::from(*value));
+                    varint::push_varint(&mut out, u64::from(*value));
                 }
             }
         } else {
-            varint::push(&mut out, u64::from(number) + 1);
-            values.iter().for_each(|value| varint::push(&mut out, u64::from(*value)));
+            varint::push_varint(&mut out, u64::from(number) + 1);
+            values.iter().for_each(|value| varint::push_varint(&mut out, u64::from(*value)));
         }
         previous_shape = number;
         previous_values.clone_from(&values);

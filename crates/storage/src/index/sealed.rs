@@ -22,7 +22,8 @@ use super::{IndexError, SeriesIndex, TermsWithSeries};
 pub struct SealedIndex<B> {
     bytes: B,
     all_series: RoaringBitmap,
-    /// The name numbers of each shape (a set of label names).
+    /// For each distinct set of label names that a series has (a shape), the numbers of those names
+    /// in the index.
     shapes: Vec<Vec<u32>>,
     n_names: usize,
     postings_offset: usize,
@@ -116,8 +117,8 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         Ok(NameEntry { text, n_values: field(2)?, groups_offset: field(3)? })
     }
 
-    /// Returns a reader positioned at the first label value in group number `group` of label
-    /// `name`.
+    /// Returns a reader at the start of the prefix-compressed group number `group` among the sorted
+    /// values of the label `name`.
     fn open_label_value_group(
         &self,
         name: NameEntry<'_>,
@@ -136,8 +137,8 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         })
     }
 
-    /// Returns the group of label values that would contain `value`. All values at or after `value`
-    /// are in this group or later ones.
+    /// Returns the number of the prefix-compressed group of sorted label values that would contain
+    /// `value`. All values at or after `value` are in this group or later ones.
     fn find_label_value_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
         let mut low = 0;
         let mut high = name.n_values.div_ceil(VALUES_PER_GROUP);
@@ -193,8 +194,8 @@ struct GroupReader<'a> {
 }
 
 impl GroupReader<'_> {
-    /// Advances to the next value, stores it in `text` and returns the location of its postings.
-    /// Returns `None` at the end.
+    /// Decodes the next label value into `text` and returns the location of its postings. Returns
+    /// `None` after the last value.
     fn next_label_value(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
         if self.remaining == 0 {
             return Ok(None);
@@ -377,7 +378,7 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
     }
 
     fn select_series(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-        query::select_series(self, matchers)
+        query::select_series_by_matchers(self, matchers)
     }
 
     fn find_label_names_or_values(
@@ -386,7 +387,7 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
-        query::find_label_terms_with_example_series(self, terms, within, is_wanted)
+        query::find_label_names_or_values_with_example_series(self, terms, within, is_wanted)
     }
 
     fn series_with_label_name_or_value(
@@ -398,7 +399,7 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
     }
 
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
-        query::label_digest(self)
+        query::summarize_label_names_and_values(self)
     }
 
     fn visit_labels(
@@ -460,7 +461,7 @@ impl<'a> Reader<'a> {
 
     fn read_varint(&mut self) -> Result<u64, IndexError> {
         let (value, len) =
-            varint::read(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
+            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
                 VarintError::Truncated => IndexError::Format("length"),
                 VarintError::Overflow => IndexError::Format("varint"),
             })?;

@@ -1,4 +1,5 @@
-//! Shares the head's index between queries and apply, so that writes do not wait for readers.
+//! Shares the head's label index between queries and the thread that applies writes, so that writes
+//! do not wait for readers.
 //!
 //! A query may read for a long time (a regular expression tried on each value) and at low priority.
 //! The index therefore has its own lock, which writes need only to add new series. While the lock
@@ -81,7 +82,7 @@ impl SharedIndex {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
         match backlogged {
             Some(labels) => out.extend_from_slice(labels.as_bytes()),
-            None => self.index.read_recursive().append_label_bytes(ordinal, out),
+            None => self.index.read_recursive().append_encoded_series_labels(ordinal, out),
         }
     }
 
@@ -116,41 +117,41 @@ mod tests {
 
     use super::*;
 
-    fn labels_for_ordinal(ordinal: u32) -> Labels {
+    fn test_labels_for_series_ordinal(ordinal: u32) -> Labels {
         Labels::from_pairs([("__name__", "up"), ("pod", &ordinal.to_string())]).unwrap()
     }
 
     /// Returns an index that contains series 0 and has series 1 in its backlog.
-    fn index_with_backlog() -> SharedIndex {
+    fn shared_index_with_one_pending_series() -> SharedIndex {
         let shared = SharedIndex::default();
-        shared.insert(0, &labels_for_ordinal(0));
+        shared.insert(0, &test_labels_for_series_ordinal(0));
         let reader = shared.read_lock_index();
-        shared.insert(1, &labels_for_ordinal(1));
+        shared.insert(1, &test_labels_for_series_ordinal(1));
         assert_eq!(reader.len(), 1);
         drop(reader);
         shared
     }
 
     #[test]
-    fn series_inserted_during_a_read_is_visible_to_later_readers() {
-        let shared = index_with_backlog();
+    fn series_added_to_the_label_index_during_a_read_is_visible_to_later_readers() {
+        let shared = shared_index_with_one_pending_series();
         let mut bytes = Vec::new();
         shared.append_label_bytes(1, &mut bytes);
         assert_eq!(
             (shared.series_labels(1), &bytes[..]),
-            (labels_for_ordinal(1), labels_for_ordinal(1).as_bytes())
+            (test_labels_for_series_ordinal(1), test_labels_for_series_ordinal(1).as_bytes())
         );
-        assert_eq!(shared.read_lock_index().get_labels(1), Ok(Some(labels_for_ordinal(1))));
+        assert_eq!(shared.read_lock_index().get_labels(1), Ok(Some(test_labels_for_series_ordinal(1))));
         assert!(!shared.has_unindexed_series());
 
-        let shared = index_with_backlog();
+        let shared = shared_index_with_one_pending_series();
         shared.remove_all(&RoaringBitmap::from_iter([1]));
         assert_eq!((shared.series_labels(1), shared.read_lock_index().len()), (Labels::empty(), 1));
     }
 
     #[test]
-    fn inline_query_does_not_block_to_drain_the_backlog() {
-        let shared = index_with_backlog();
+    fn query_on_a_shared_thread_does_not_block_to_index_pending_series() {
+        let shared = shared_index_with_one_pending_series();
         let budget = QueryBudget::unlimited();
         let len = || shared.read_lock_index_with_query_budget(&budget).map(|index| index.len()).ok();
         assert_eq!(budget.try_run_on_shared_thread(10, len), None);
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_miss_no_series_and_the_backlog_is_bounded() {
+    fn label_index_readers_miss_no_series_and_pending_inserts_are_bounded() {
         const N_SERIES: u32 = 3 * MAX_BACKLOG as u32;
         let shared = SharedIndex::default();
         let added = AtomicU32::new(0);
@@ -167,9 +168,9 @@ mod tests {
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 for ordinal in 0..N_SERIES {
-                    shared.insert(ordinal, &labels_for_ordinal(ordinal));
+                    shared.insert(ordinal, &test_labels_for_series_ordinal(ordinal));
                     added.store(ordinal + 1, Ordering::Release);
-                    assert_eq!(shared.series_labels(ordinal / 2), labels_for_ordinal(ordinal / 2));
+                    assert_eq!(shared.series_labels(ordinal / 2), test_labels_for_series_ordinal(ordinal / 2));
                 }
             });
 

@@ -33,7 +33,8 @@ pub struct LabelTable {
     values: String,
     cells: Vec<u32>,
     row_ends: Vec<usize>,
-    /// Maps the (name, value) numbers of the index being read to label numbers.
+    /// Maps the numbers that a label's name and value have in the index being read to the label's
+    /// number in this table.
     label_numbers: HashMap<(u32, u32), u32>,
 }
 

@@ -11,7 +11,7 @@ use super::{IndexError, MemIndex, SealedIndex, SeriesIndex};
 
 type Model = BTreeMap<u32, Labels>;
 
-fn select_by_scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
+fn select_series_by_linear_scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
     let satisfies = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")));
     model.iter().filter(|(_, labels)| satisfies(labels)).map(|(ordinal, _)| *ordinal).collect()
 }
@@ -26,8 +26,8 @@ fn sorted_label_names_or_values(
     sorted
 }
 
-fn assert_index_matches_scan(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
-    let expected = select_by_scan(model, matchers);
+fn assert_label_index_matches_linear_scan(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
+    let expected = select_series_by_linear_scan(model, matchers);
     assert_eq!(index.select_series(matchers).unwrap(), expected, "{matchers:?}");
     assert_eq!(*index.all_series(), model.keys().copied().collect());
 
@@ -93,8 +93,8 @@ fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queri
     assert_eq!(sealed.len(), model.len() as u64);
 
     for matchers in queries {
-        assert_index_matches_scan(index, model, matchers);
-        assert_index_matches_scan(&sealed, model, matchers);
+        assert_label_index_matches_linear_scan(index, model, matchers);
+        assert_label_index_matches_linear_scan(&sealed, model, matchers);
     }
     let pairs: BTreeSet<(&str, &str)> = model.values().flat_map(|l| l.iter()).collect();
     assert_eq!(index.label_pair_count(), pairs.len());
@@ -144,7 +144,7 @@ fn arbitrary_labels() -> impl Strategy<Value = Labels> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn indexes_match_a_linear_scan(
+    fn label_index_lookups_match_a_linear_scan(
         series in prop::collection::vec((arbitrary_labels(), 0u32..3), 0..300),
         removed in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
         added_later in prop::collection::vec((arbitrary_labels(), 0u32..2_000_000), 0..30),
@@ -172,8 +172,8 @@ proptest! {
         model.retain(|ordinal, _| !removed.contains(*ordinal));
 
         for (labels, ordinal) in added_later {
-            // These series are inserted with ordinals in any order, and some of the ordinals
-            // already exist.
+            // Insert more series under random ids (ordinals), so that the ids are out of order and
+            // some are already in the index.
             index.insert(ordinal, &labels);
             model.entry(ordinal).or_insert(labels);
         }
@@ -184,7 +184,7 @@ proptest! {
 }
 
 #[test]
-fn large_indexes_match_a_linear_scan() {
+fn large_label_index_lookups_match_a_linear_scan() {
     let mut index = MemIndex::new();
     let mut model = Model::new();
     for i in 0..9000u32 {
@@ -215,7 +215,8 @@ fn large_indexes_match_a_linear_scan() {
     let bytes = index.memory_bytes();
     assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series that each have a unique value");
 
-    // Remove enough series to compact the value texts, then insert some of them again.
+    // Remove enough series that the index compacts its buffer of label values, then insert some of
+    // them again.
     index.remove_series_set(&(0..9000).filter(|i| i % 5 > 0).collect());
     (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
     model.retain(|i, _| i % 5 <= 1);
@@ -244,7 +245,7 @@ fn series_counts_by_pair_skip_excluded_series() {
 
 #[test]
 fn format_md_sealed_index_example_round_trips() {
-    let bytes = crate::page::example::example_bytes("sealed index");
+    let bytes = crate::page::example::read_example_bytes_from_format_doc("sealed index");
     let sealed = SealedIndex::open(&bytes).unwrap();
     let mut index = MemIndex::new();
     let mut model = Model::new();
@@ -255,7 +256,7 @@ fn format_md_sealed_index_example_round_trips() {
     }
 
     for matchers in [vec![], vec![Matcher::equal("job", "a")], vec![Matcher::equal("__name__", "up")]] {
-        assert_index_matches_scan(&sealed, &model, &matchers);
+        assert_label_index_matches_linear_scan(&sealed, &model, &matchers);
     }
 
     let mut block = Vec::new();
@@ -264,7 +265,7 @@ fn format_md_sealed_index_example_round_trips() {
 }
 
 #[test]
-fn batch_insert_equals_single_inserts() {
+fn label_index_batch_insert_equals_single_inserts() {
     let series: Vec<Labels> = (0..3000)
         .map(|n| {
             let code = if n % 7 < 3 { (n % 2).to_string() } else { String::new() };

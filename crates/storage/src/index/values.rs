@@ -56,7 +56,8 @@ impl LabelValues {
         self.sorted.chunks(count).chain(self.unsorted.chunks(count))
     }
 
-    /// Adds the label value `text`, which must be new, for label pair number `pair`.
+    /// Adds the label value `text`, which must be new. `pair` is the index's id for the label name
+    /// with this value.
     #[allow(clippy::cast_possible_truncation, reason = "no request is as long as 4 GiB")]
     pub(super) fn insert(&mut self, pair: u32, text: &str) -> ValueRef {
         let value = ValueRef { pair, len: text.len() as u32, start: self.texts.len() };
@@ -98,7 +99,8 @@ impl LabelValues {
         should_compact
     }
 
-    /// Returns the label values that start with `prefix`, in mostly ascending order.
+    /// Returns the label values that start with `prefix`: the sorted ones in ascending order, then
+    /// the few recently inserted ones.
     pub(super) fn values_with_prefix(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
         let has_prefix = move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
         let mut sorted = &self.sorted[..];
@@ -141,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn removal_preserves_texts_and_order_and_frees_memory(
+        fn removing_label_values_keeps_the_others_sorted_and_frees_memory(
             rounds in prop::collection::vec((prop::collection::vec("[abé]{1,6}", 0..120), 1..5u32), 1..5),
             prefix in "[abé]{0,2}",
         ) {

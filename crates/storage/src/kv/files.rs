@@ -44,8 +44,9 @@ pub trait Files: Send + Sync + Debug {
 #[derive(Debug)]
 pub(super) struct DiskFiles {
     dir: PathBuf,
-    /// Keeps day files from being removed during a checkpoint, which write-locks it, so that the
-    /// checkpoint gets every file that its records refer to.
+    /// Keeps day files from being removed while an on-disk copy of the database (a checkpoint) is
+    /// made, so that the copy gets every file that its records refer to. Making the copy takes the
+    /// write lock.
     removal_lock: RwLock<()>,
 }
 

@@ -127,7 +127,7 @@ impl Kv for MemoryKv {
         Arc::clone(&self.day_files) as _
     }
 
-    fn page_version_tracker(&self) -> &PageVersions {
+    fn storage_page_write_versions(&self) -> &PageVersions {
         &self.versions
     }
 

@@ -130,7 +130,7 @@ pub trait Kv: Send + Sync + Debug {
 
     /// Returns the tracker of page writes, with which caches check that their pages are still
     /// current.
-    fn page_version_tracker(&self) -> &PageVersions;
+    fn storage_page_write_versions(&self) -> &PageVersions;
     /// Applies `batch` atomically. Its changes are visible at once, but durable only after
     /// [`Kv::flush`].
     fn write(&self, batch: Batch) -> Result<(), StorageError>;
@@ -197,7 +197,7 @@ pub fn for_each_key_with_prefix(
 }
 
 /// Returns the smallest key above all keys that begin with `prefix`, or `None` if there is none.
-pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+pub fn key_prefix_exclusive_upper_bound(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {
@@ -263,8 +263,8 @@ mod tests {
 
     #[test]
     fn prefix_end_is_the_exclusive_upper_bound() {
-        assert_eq!(prefix_end(&[1, 2]), Some(vec![1, 3]));
-        assert_eq!(prefix_end(&[1, 0xff]), Some(vec![2]));
-        assert_eq!(prefix_end(&[0xff]), None);
+        assert_eq!(key_prefix_exclusive_upper_bound(&[1, 2]), Some(vec![1, 3]));
+        assert_eq!(key_prefix_exclusive_upper_bound(&[1, 0xff]), Some(vec![2]));
+        assert_eq!(key_prefix_exclusive_upper_bound(&[0xff]), None);
     }
 }

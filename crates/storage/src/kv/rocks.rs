@@ -74,7 +74,7 @@ impl RocksKv {
 
     fn open_with_mode(dir: &Path, config: &RocksConfig, for_salvage: bool) -> Result<Self, StorageError> {
         if !for_salvage {
-            ensure_current_file_exists(dir)?;
+            ensure_rocksdb_current_file_exists(dir)?;
         }
 
         let threads = config.compaction_threads.clamp(1, 256) as i32;
@@ -83,8 +83,8 @@ impl RocksKv {
         let mut options = Options::default();
         options.create_if_missing(!for_salvage);
         options.create_missing_column_families(!for_salvage);
-        // A salvage runs without compactions, because one that reads a corrupt block would stop the
-        // database.
+        // Disable compactions when salvaging a corrupt database, because a compaction that reads a
+        // corrupt block would stop the database.
         options.set_disable_auto_compactions(for_salvage);
         options.set_atomic_flush(true);
         options.set_paranoid_checks(!for_salvage);
@@ -101,9 +101,9 @@ impl RocksKv {
         options.set_stats_persist_period_sec(0);
 
         let cache = Cache::new_lru_cache(config.cache_bytes);
-        // After a full disk, RocksDB leaves its read-only state once the largest write buffer fits.
-        // The default family, which stays empty, must therefore not have a larger buffer than the
-        // others.
+        // After a full disk, RocksDB stays read-only until there is disk space for the largest
+        // write buffer of any column family. The default column family, which stays empty, must
+        // therefore not have a larger buffer than the others.
         let mut default_family_options = Options::default();
         default_family_options.set_write_buffer_size(1 << 20);
         let families = Family::ALL
@@ -214,7 +214,7 @@ impl RocksKv {
         operation: &str,
         error: &rocksdb::Error,
     ) -> StorageError {
-        let failure = convert_error_and_record_corruption(&self.first_corruption, operation, error);
+        let failure = convert_rocksdb_error_and_record_corruption(&self.first_corruption, operation, error);
         if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError) && !failure.is_disk_full() {
             let message = format!("{failure} (see LOG in {})", self.db.path().display());
             if self.fatal_error.set(message).is_ok() {
@@ -316,7 +316,7 @@ fn start_compaction_threads(threads: i32) {
 
 /// Fails if `dir` has table files but no `CURRENT`. RocksDB would treat it as a new database and
 /// delete those files.
-fn ensure_current_file_exists(dir: &Path) -> Result<(), StorageError> {
+fn ensure_rocksdb_current_file_exists(dir: &Path) -> Result<(), StorageError> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = files.map(|entry| entry.file_name()).collect();
     let has_file = |suffix: &str| names.iter().any(|name| name.to_string_lossy().ends_with(suffix));
@@ -331,7 +331,7 @@ fn ensure_current_file_exists(dir: &Path) -> Result<(), StorageError> {
 
 /// Converts the error of a read or write, and records it in `first_corruption` if it is the first
 /// corruption.
-fn convert_error_and_record_corruption(
+fn convert_rocksdb_error_and_record_corruption(
     first_corruption: &OnceLock<String>,
     operation: &str,
     error: &rocksdb::Error,
@@ -381,7 +381,7 @@ impl Kv for RocksKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.db
             .get_cf(&self.column_family_handle(family)?, key)
-            .map_err(|e| convert_error_and_record_corruption(&self.first_corruption, "get", &e))
+            .map_err(|e| convert_rocksdb_error_and_record_corruption(&self.first_corruption, "get", &e))
     }
 
     fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
@@ -416,7 +416,7 @@ impl Kv for RocksKv {
         Arc::clone(&self.day_files) as _
     }
 
-    fn page_version_tracker(&self) -> &PageVersions {
+    fn storage_page_write_versions(&self) -> &PageVersions {
         &self.versions
     }
 
@@ -488,7 +488,8 @@ impl Kv for RocksKv {
         let old_files = self.table_files_in_range(family, from, until)?;
 
         let mut options = CompactOptions::default();
-        // Forces compaction of RocksDB's bottommost level too, because it holds the removed data.
+        // Force compaction of RocksDB's bottommost level too, because the deleted data is still
+        // stored there.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(&handle, Some(from), Some(until), &options);
 
@@ -569,7 +570,7 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn check_iteration_error(&self) -> Result<(), StorageError> {
-        self.iter.status().map_err(|e| convert_error_and_record_corruption(self.first_corruption, "read", &e))
+        self.iter.status().map_err(|e| convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e))
     }
 }
 

@@ -7,12 +7,12 @@ use super::{Batch, Change, Family};
 
 /// The length of the prefix of a page key that identifies its day and shard.
 const PREFIX_LEN: usize = 9;
-/// The number of stripes (hash buckets) in which page writes are tracked. A write to one day and
-/// shard counts as a write to all days and shards in its stripe.
+/// The number of hash buckets (stripes) in which writes of storage pages are tracked, keyed by day
+/// and shard. A write counts as a write to all days and shards in its bucket.
 const STRIPES: usize = 1024;
 
-/// A logical clock of writes to [`Family::Pages`], and its value at the last write to each day of
-/// each shard.
+/// A counter of writes of sample pages to the database ([`Family::Pages`]), and its value at the
+/// last write to each day of each shard.
 #[derive(Debug)]
 pub struct PageVersions {
     clock: AtomicU64,
@@ -25,7 +25,7 @@ struct Stripe {
     last_write_version: AtomicU64,
 }
 
-/// Marks a write as in progress until it is dropped.
+/// A guard that marks a write of storage pages as in progress until it is dropped.
 pub(super) struct WriteGuard<'v>(&'v PageVersions, Vec<usize>);
 
 impl Default for PageVersions {
@@ -39,19 +39,21 @@ fn hash_stripe_of_page_key(key: &[u8]) -> usize {
 }
 
 impl PageVersions {
-    /// Returns the current version. A cursor created afterwards sees all writes up to it.
+    /// Returns the current value of the counter of storage page writes. A database cursor created
+    /// afterwards sees all writes up to that value.
     pub(crate) fn current_page_write_version(&self) -> u64 {
         self.clock.load(SeqCst)
     }
 
-    /// Returns whether the day and shard of `key` were not written after `version`, and are not
-    /// being written.
+    /// Returns whether no storage page of the day and shard in `key` has been written since the
+    /// write counter was at `version`, and none is being written.
     pub(crate) fn is_page_unchanged_since(&self, key: &[u8], version: u64) -> bool {
         let stripe = &self.stripes[hash_stripe_of_page_key(key)];
         stripe.writers.load(SeqCst) == 0 && stripe.last_write_version.load(SeqCst) <= version
     }
 
-    /// Returns a guard that must be held while `batch` is written.
+    /// Marks the storage pages that `batch` changes as being written, until the returned guard is
+    /// dropped. Hold it while `batch` is written.
     pub(super) fn begin_page_batch_write(&self, batch: &Batch) -> WriteGuard<'_> {
         let mut stripes = Vec::new();
         for change in batch.changes.iter().filter(|change| change.column_family() == Family::Pages) {
@@ -64,7 +66,8 @@ impl PageVersions {
         self.begin_writes_to_page_stripes(stripes)
     }
 
-    /// Returns a guard that must be held while any page may change.
+    /// Marks all storage pages as being written, until the returned guard is dropped. Hold it
+    /// during an operation that may change any page.
     pub(super) fn begin_write_to_all_pages(&self) -> WriteGuard<'_> {
         self.begin_writes_to_page_stripes((0..STRIPES).collect())
     }

@@ -38,7 +38,7 @@ fn append_entries(log: &Wal, group: GroupId, range: std::ops::Range<u64>, size: 
 }
 
 /// Renders the log as text, with one line per group.
-pub(super) fn render_log(log: &Wal) -> String {
+pub(super) fn format_wal_state_per_raft_group(log: &Wal) -> String {
     let mut out = String::new();
     let id = |id: Option<LogId>| id.map_or("-".to_owned(), |id| format!("{}.{}", id.term, id.index));
     for (group, state, corruption) in log.list_raft_groups() {
@@ -74,10 +74,10 @@ pub(super) fn render_log(log: &Wal) -> String {
     out
 }
 
-fn assert_log_state(log: &Wal, expected: &str) {
+fn assert_wal_state_per_raft_group(log: &Wal, expected: &str) {
     let expected: String =
         expected.lines().map(str::trim).filter(|l| !l.is_empty()).map(|l| format!("{l}\n")).collect();
-    assert_eq!(render_log(log), expected);
+    assert_eq!(format_wal_state_per_raft_group(log), expected);
 }
 
 fn segment_names(files: &FaultyFiles) -> Vec<String> {
@@ -87,7 +87,7 @@ fn segment_names(files: &FaultyFiles) -> Vec<String> {
 }
 
 #[test]
-fn written_records_are_read_back() {
+fn wal_records_are_read_back_after_close_and_crash() {
     let files = FaultyFiles::new();
     let log = open_test_wal(&files);
     log.save_vote_blocking(G1, Vote { term: 1, voted_for: 7, committed: false }).expect("votes");
@@ -100,18 +100,18 @@ fn written_records_are_read_back() {
 
     let expected = "1: vote 1:7! purged - committed 1.2 last 2.4 first 0 entries 5
                   2: vote - purged 1.1 committed - last 1.2 first 2 entries 1";
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
 
     log.close().expect("closes");
     assert!(matches!(log.purge_blocking(G2, LogId { term: 1, index: 2 }), Err(LogError::Closed)));
     let log = open_test_wal(&files);
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
     log.stop_without_flushing();
-    assert_log_state(&open_test_wal(&files.simulate_process_kill()), expected);
+    assert_wal_state_per_raft_group(&open_test_wal(&files.simulate_process_kill()), expected);
 }
 
 #[test]
-fn append_that_leaves_a_hole_is_rejected() {
+fn wal_append_that_skips_a_log_index_is_rejected() {
     let log = open_test_wal(&FaultyFiles::new());
     append_entries(&log, G1, 0..3, 10);
     assert!(matches!(
@@ -135,20 +135,20 @@ fn truncation_and_group_removal_survive_a_restart() {
     log.wait_for_flush(|f| log.truncate(G1, 4, f)).expect("truncates");
     log.wait_for_flush(|f| log.remove_group(G2, f)).expect("removes the group");
     let expected = "1: vote - purged - committed - last 1.3 first 0 entries 4";
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
 
     log.close().expect("closes");
     let log = open_test_wal(&files);
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
 
     append_entries(&log, G1, 4..6, 50);
     log.wait_for_flush(|f| log.truncate(G1, 0, f)).expect("truncates");
     drop(log);
-    assert_log_state(&open_test_wal(&files), "1: vote - purged - committed - last - first - entries 0");
+    assert_wal_state_per_raft_group(&open_test_wal(&files), "1: vote - purged - committed - last - first - entries 0");
 }
 
 #[test]
-fn unneeded_segments_are_deleted_and_group_state_is_kept() {
+fn purged_wal_segments_are_deleted_and_raft_group_state_is_kept() {
     let files = FaultyFiles::new();
     let log = open_test_wal(&files);
     log.save_vote_blocking(G2, Vote { term: 3, voted_for: 9, committed: true }).expect("votes");
@@ -157,28 +157,28 @@ fn unneeded_segments_are_deleted_and_group_state_is_kept() {
 
     let n_segments = segment_names(&files).len();
     assert!(n_segments > 5, "rolled: {n_segments}");
-    let retention = log.retained_segments_by_raft_group();
+    let retention = log.segments_retained_per_raft_group();
     assert_eq!((retention[0].group, retention[0].first), (G1, 0));
 
     log.purge_blocking(G1, LogId { term: 1, index: 90 }).expect("purges");
     assert_eq!(segment_names(&files).len(), n_segments, "group 2 still holds the first segment");
     log.purge_blocking(G2, LogId { term: 1, index: 0 }).expect("purges");
-    // The flusher deletes segments after it has run the purge's callback, so write one more record
-    // to wait for the deletion.
+    // The WAL's background thread deletes segments only after it has reported the purge as
+    // complete, so write one more record to wait for the deletion.
     log.save_vote_blocking(G1, Vote { term: 4, voted_for: 1, committed: false }).expect("votes");
     assert!(segment_names(&files).len() < 4, "{:?}", segment_names(&files));
 
     let expected = "1: vote 4:1 purged 1.90 committed - last 1.99 first 91 entries 9
                   2: vote 3:9! purged 1.0 committed - last 1.0 first - entries 0";
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
     log.stop_without_flushing();
     let log = open_test_wal(&files.simulate_process_kill());
-    assert_log_state(&log, expected);
+    assert_wal_state_per_raft_group(&log, expected);
     append_entries(&log, G2, 1..2, 10);
 }
 
 #[test]
-fn concurrent_appends_share_fsyncs() {
+fn concurrent_wal_appends_share_fsyncs() {
     let files = FaultyFiles::new();
     let log = open_test_wal(&files);
     let before = files.sync_count();
@@ -224,13 +224,13 @@ fn failed_fsync_stops_the_wal_permanently() {
     // The page cache still shows the data that the failed fsync dropped. The next start must not
     // trust it.
     let cut = files.simulate_process_kill().simulate_power_cut(1, |_| false);
-    assert_log_state(&open_test_wal(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
+    assert_wal_state_per_raft_group(&open_test_wal(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
 
-    // If the next start still reads the dropped data from the page cache, it makes that data
-    // durable before relying on it.
+    // After a failed fsync, a restarted process may still read the unsynced entries from the page
+    // cache. It makes them durable before relying on them, so they survive a later power cut.
     let restarted = files.simulate_process_kill();
     drop(open_test_wal(&restarted));
-    assert_log_state(
+    assert_wal_state_per_raft_group(
         &open_test_wal(&restarted.simulate_power_cut(1, |_| false)),
         "1: vote - purged - committed - last 1.3 first 0 entries 4",
     );
@@ -272,7 +272,7 @@ fn wal_uses_preallocated_space_and_restarts_on_a_full_disk() {
 /// A bit flipped anywhere in the written part of a segment is either corrected or fails one group.
 /// It never causes wrong data or a panic.
 #[test]
-fn one_flipped_bit_affects_at_most_one_group() {
+fn one_flipped_bit_in_the_wal_affects_at_most_one_raft_group() {
     let files = FaultyFiles::new();
     let log = open_test_wal(&files);
     log.save_vote_blocking(G2, Vote { term: 1, voted_for: 2, committed: true }).expect("votes");
@@ -280,7 +280,7 @@ fn one_flipped_bit_affects_at_most_one_group() {
         append_entries(&log, G1, index..index + 1, 90);
         append_entries(&log, G2, index..index + 1, 70);
     }
-    let intact_state = render_log(&log);
+    let intact_state = format_wal_state_per_raft_group(&log);
     log.close().expect("closes");
 
     let name = segment_names(&files)[0].clone();
@@ -296,9 +296,9 @@ fn one_flipped_bit_affects_at_most_one_group() {
 
         let corrupt_groups: Vec<_> =
             log.list_raft_groups().into_iter().filter(|(_, _, corruption)| corruption.is_some()).collect();
-        assert!(corrupt_groups.len() <= 1, "byte {offset}: {}", render_log(&log));
+        assert!(corrupt_groups.len() <= 1, "byte {offset}: {}", format_wal_state_per_raft_group(&log));
         let Some((affected, _, error)) = corrupt_groups.into_iter().next() else {
-            assert_eq!(render_log(&log), intact_state, "byte {offset}");
+            assert_eq!(format_wal_state_per_raft_group(&log), intact_state, "byte {offset}");
             repaired += 1;
             continue;
         };
@@ -313,8 +313,8 @@ fn one_flipped_bit_affects_at_most_one_group() {
         let other = if affected == G1 { G2 } else { G1 };
         log.append_blocking(other, vec![test_entry(1, 12, 5)]).expect("the other group still works");
 
-        // If the state machine holds all entries durably, nothing is lost, and purging the corrupt
-        // entries makes the Raft group's log usable again.
+        // Purging the corrupt entries makes the Raft group's log usable again. That loses nothing
+        // if they were already applied and flushed to storage.
         log.purge_blocking(affected, LogId { term: 1, index: 11 }).expect("purges");
         log.append_blocking(affected, vec![test_entry(1, 12, 5)]).expect("repaired");
     }
@@ -322,7 +322,7 @@ fn one_flipped_bit_affects_at_most_one_group() {
 }
 
 #[test]
-fn salvage_keeps_intact_entries() {
+fn wal_salvage_keeps_the_entries_before_the_corruption() {
     let files = FaultyFiles::new();
     let log = open_test_wal(&files);
     for index in 0..40 {
@@ -358,14 +358,14 @@ fn salvage_keeps_intact_entries() {
     assert_eq!(lost.kept_last, Some(LogId { term: 1, index: 24 }));
 
     let log = open_test_wal(&files);
-    assert_log_state(
+    assert_wal_state_per_raft_group(
         &log,
         "1: vote - purged - committed - last 1.24 first 0 entries 25
                  2: vote - purged - committed - last 1.39 first 0 entries 40",
     );
     append_entries(&log, G1, 25..60, 3000);
     drop(log);
-    assert_log_state(
+    assert_wal_state_per_raft_group(
         &open_test_wal(&files),
         "1: vote - purged - committed - last 1.59 first 0 entries 60
                           2: vote - purged - committed - last 1.39 first 0 entries 40",
@@ -392,12 +392,12 @@ fn missing_segment_is_named_in_the_error() {
     assert!(
         log.group_state(G1).expect_err("the group is corrupt").to_string().contains("entry 0"),
         "{}",
-        render_log(&log)
+        format_wal_state_per_raft_group(&log)
     );
 }
 
 #[test]
-fn newer_format_is_rejected() {
+fn wal_with_a_newer_format_version_is_rejected() {
     let files = FaultyFiles::new();
     drop(open_test_wal(&files));
     files.corrupt_file(&segment_names(&files)[0], |bytes| {
@@ -466,16 +466,16 @@ fn format_md_examples_decode_to_documented_values() {
     };
 
     let expected_header = record::SegmentHeader::Valid { seq: 3, first_lsn: 1000 };
-    assert_eq!(record::decode_segment_header(&example("log segment header")), expected_header);
+    assert_eq!(record::decode_wal_segment_header(&example("log segment header")), expected_header);
 
     let bytes = example("log record");
     let header = record::RecordHeader::decode(&bytes).expect("decodes");
     assert_eq!((header.kind, header.tag, header.lsn, header.batch), (Kind::Entry, 1, 1002, 1001));
     assert_eq!((header.group, header.index, header.term, header.prev_group), (GroupId(5), 42, 2, GroupId(4)));
     assert_eq!(header.record_body_if_checksum_matches(&bytes), Some(&b"hello, shard"[..]));
-    assert_eq!(record::record_len(header.body_len) as usize, bytes.len());
+    assert_eq!(record::wal_record_size_on_disk(header.body_len) as usize, bytes.len());
 
-    let rows = record::decode_group_table(&example("log table")).expect("decodes");
+    let rows = record::decode_raft_group_states(&example("log table")).expect("decodes");
     let row = record::TableRow {
         vote: Some(Vote { term: 2, voted_for: 5, committed: true }),
         purged: Some(LogId { term: 1, index: 40 }),

@@ -141,7 +141,8 @@ pub enum SeededBug {
     /// Seeded bug: a replica skips log entries that are more than ten minutes ahead of its own
     /// clock.
     ClockInApply,
-    /// Seeded bug: a batch that fails on a full store is written partially.
+    /// Seeded bug: a storage write batch that fails for lack of space is written partially instead
+    /// of atomically.
     HalfWrittenBatch,
     /// Seeded bug: a resent sample that is the newest of its series is not recognised and is
     /// appended a second time.
@@ -224,7 +225,7 @@ enum Flusher {
     /// There is no flusher thread: queued records are written by calls to
     /// [`Wal::flush_next_batch`].
     Manual(Box<Writer>),
-    /// The flusher has stopped, and no more records are written.
+    /// The WAL's flusher thread has stopped, and no more records are written.
     Stopped,
 }
 
@@ -313,13 +314,14 @@ impl Wal {
         salvage::salvage_wal(files, config, durable)
     }
 
-    /// Returns the groups in the log, sorted, each with its state and its corruption error, if any.
+    /// Returns the Raft groups in the WAL, sorted by id, each with its state and its corruption
+    /// error, if any.
     pub fn list_raft_groups(&self) -> Vec<(GroupId, GroupState, Option<LogError>)> {
         let state = self.shared.state.lock();
         let mut groups: Vec<_> = state
             .groups
             .iter()
-            .map(|(id, group)| (*id, to_group_state(group), group.ensure_log_not_corrupt(*id).err()))
+            .map(|(id, group)| (*id, summarize_raft_group_log_state(group), group.ensure_log_not_corrupt(*id).err()))
             .collect();
         groups.sort_by_key(|(id, ..)| *id);
         groups
@@ -331,7 +333,7 @@ impl Wal {
         let state = self.shared.state.lock();
         let Some(group_log) = state.groups.get(&group) else { return Ok(GroupState::default()) };
         group_log.ensure_log_not_corrupt(group)?;
-        Ok(to_group_state(group_log))
+        Ok(summarize_raft_group_log_state(group_log))
     }
 
     /// Appends consecutive entries of one group. The first index may be at most one above the last
@@ -564,7 +566,7 @@ impl Wal {
 
     /// Returns how much of the log each group retains, largest first. The first groups are the ones
     /// to flush and purge when the log grows too long.
-    pub fn retained_segments_by_raft_group(&self) -> Vec<SegmentRetention> {
+    pub fn segments_retained_per_raft_group(&self) -> Vec<SegmentRetention> {
         self.shared.retained_wal_by_raft_group()
     }
 
@@ -574,10 +576,10 @@ impl Wal {
         self.shared.config.seeded_bug
     }
 
-    /// Returns whether the `ClockInApply` bug is enabled and this node's wall clock is far behind
-    /// `now_ms`.
+    /// Returns whether the deliberately seeded bug `ClockInApply` is enabled and this node's wall
+    /// clock is over ten minutes behind `now_ms`, so that a log entry is to be skipped.
     #[cfg(feature = "seeded_bugs")]
-    pub(crate) fn should_seeded_clock_bug_skip_entry(&self, now_ms: i64) -> bool {
+    pub(crate) fn should_skip_entry_for_seeded_clock_bug(&self, now_ms: i64) -> bool {
         self.seeded_bug() == Some(SeededBug::ClockInApply) && self.shared.clock.now_ms() + 600_000 < now_ms
     }
 
@@ -601,7 +603,8 @@ impl Wal {
         self.join_flusher();
     }
 
-    /// Runs `call` with a flush callback and blocks until that callback is invoked.
+    /// Starts the WAL operation `call` with a completion callback, and blocks until its records are
+    /// durable or have failed.
     fn wait_for_flush(
         &self,
         call: impl FnOnce(FlushCallback) -> Result<(), LogError>,
@@ -647,7 +650,7 @@ impl Drop for Wal {
     }
 }
 
-fn to_group_state(group: &state::GroupLog) -> GroupState {
+fn summarize_raft_group_log_state(group: &state::GroupLog) -> GroupState {
     GroupState {
         vote: group.vote,
         purged: group.purged,
@@ -658,7 +661,7 @@ fn to_group_state(group: &state::GroupLog) -> GroupState {
 }
 
 /// Returns the file name of segment `seq`.
-fn segment_name(seq: u64) -> String {
+fn wal_segment_file_name(seq: u64) -> String {
     format!("{seq:016x}.log")
 }
 

@@ -86,7 +86,7 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
                 let model = models.entry(group).or_default();
                 let entries: Vec<_> =
                     (0..count).map(|i| test_entry(model.term, model.next_log_index() + i, size)).collect();
-                append_and_update_model(&log, group, model, entries, wait)?;
+                append_to_wal_and_update_model(&log, group, model, entries, wait)?;
             }
             Step::Overwrite { group, back, size } => {
                 let model = models.entry(group).or_default();
@@ -97,7 +97,7 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
                     model.next_log_index().saturating_sub(back).max(first),
                     size,
                 )];
-                append_and_update_model(&log, group, model, entries, true)?;
+                append_to_wal_and_update_model(&log, group, model, entries, true)?;
             }
             Step::Vote { group, wait } => {
                 let model = models.entry(group).or_default();
@@ -122,8 +122,8 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
                 let model = models.entry(group).or_default();
                 let Some(upto) = model.next_log_index().checked_sub(keep + 1) else { continue };
                 let Some(id) = model.entries.get(&upto).map(|e| e.id) else { continue };
-                // As in production, only acknowledged entries that are durable elsewhere are
-                // purged.
+                // As in production, the test purges only WAL entries that are acknowledged and
+                // durable elsewhere.
                 log.purge_blocking(GroupId(group), id).map_err(|e| e.to_string())?;
                 model.purged = Some(id);
                 model.entries = model.entries.split_off(&(upto + 1));
@@ -162,7 +162,7 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
     Ok(())
 }
 
-fn append_and_update_model(
+fn append_to_wal_and_update_model(
     log: &Wal,
     group: u64,
     model: &mut Model,
@@ -238,7 +238,7 @@ proptest! {
 
 #[cfg(feature = "seeded_bugs")]
 #[test]
-fn harness_detects_a_missing_fsync() {
+fn wal_crash_test_detects_a_missing_fsync() {
     let cut = Step::PowerCut { seed: 1, keep: 0 };
     let append = [Step::Append { group: 1, count: 1, size: 30, wait: true }, cut.clone()];
     let vote = [Step::Vote { group: 2, wait: true }, cut];
@@ -252,7 +252,7 @@ fn harness_detects_a_missing_fsync() {
 }
 
 #[test]
-fn reads_do_not_block_writes() {
+fn wal_reads_do_not_block_writes() {
     let files = FaultyFiles::new();
     let log = open_wal_with_config(&files, small_wal_config()).expect("opens");
     let writer = Arc::clone(&log);

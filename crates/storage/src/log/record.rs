@@ -49,8 +49,7 @@ pub(crate) enum Kind {
     Committed = 5,
     /// The removal of a group that has left this node permanently.
     Forget = 6,
-    /// The group table: the record's body holds the states of all groups as of this position in the
-    /// WAL.
+    /// A WAL record whose body holds the states of all Raft groups as of this position in the WAL.
     Table = 7,
     /// The end of a segment: the WAL continues in segment number `index`.
     Roll = 8,
@@ -76,8 +75,8 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) kind: Kind,
-    /// A byte whose meaning depends on the record's kind: the caller's tag for an entry, and 1 for
-    /// a vote that is committed.
+    /// A byte whose meaning depends on the kind of WAL record: for a Raft log entry, a type tag
+    /// chosen by the caller; for a vote, 1 if it is committed.
     pub(crate) tag: u8,
     /// The length of the record's body in bytes.
     pub(crate) body_len: u32,
@@ -85,8 +84,8 @@ pub(crate) struct RecordHeader {
     pub(crate) body_crc: u32,
     /// The sequence number of this record in the whole log, starting at 1 and without gaps.
     pub(crate) lsn: u64,
-    /// The `lsn` of the first record that was written and fsynced together with this one. It proves
-    /// that all records with a lower `lsn` were fsynced earlier.
+    /// The sequence number (`lsn`) of the first WAL record that was written and fsynced together
+    /// with this one. All records before that one must have been fsynced earlier.
     pub(crate) batch: u64,
     pub(crate) group: GroupId,
     pub(crate) index: u64,
@@ -98,7 +97,7 @@ pub(crate) struct RecordHeader {
 
 /// Returns the size of a record with a body of `body_len` bytes. The body is padded to a multiple
 /// of 8, and its last byte is an end mark.
-pub(crate) fn record_len(body_len: u32) -> u64 {
+pub(crate) fn wal_record_size_on_disk(body_len: u32) -> u64 {
     if body_len == 0 {
         RECORD_HEADER_LEN as u64
     } else {
@@ -135,7 +134,7 @@ impl RecordHeader {
 
         if !body.is_empty() {
             out.extend_from_slice(body);
-            let end = start + record_len(body.len() as u32) as usize;
+            let end = start + wal_record_size_on_disk(body.len() as u32) as usize;
             out.resize(end - 1, 0);
             out.push(BODY_END);
         }
@@ -187,7 +186,7 @@ impl RecordHeader {
         if self.body_len == 0 {
             return Some(&[]);
         }
-        let end = record_len(self.body_len) as usize;
+        let end = wal_record_size_on_disk(self.body_len) as usize;
         let body = record.get(RECORD_HEADER_LEN..RECORD_HEADER_LEN + self.body_len as usize)?;
         (*record.get(end - 1)? == BODY_END && crc32c::crc32c(body) == self.body_crc).then_some(body)
     }
@@ -195,7 +194,7 @@ impl RecordHeader {
 
 /// Returns the offset of the next record magic number at or after `from`, which must be a multiple
 /// of 8.
-pub(crate) fn find_record_magic(bytes: &[u8], from: usize) -> Option<usize> {
+pub(crate) fn find_next_wal_record_magic_number(bytes: &[u8], from: usize) -> Option<usize> {
     let magic = RECORD_MAGIC.to_le_bytes();
     let mut offset = from;
     while offset + RECORD_HEADER_LEN <= bytes.len() {
@@ -208,7 +207,7 @@ pub(crate) fn find_record_magic(bytes: &[u8], from: usize) -> Option<usize> {
 }
 
 /// Encodes the header of segment number `seq`, whose first record has number `first_lsn`.
-pub(crate) fn encode_segment_header(seq: u64, first_lsn: u64) -> [u8; SEGMENT_HEADER_LEN] {
+pub(crate) fn encode_wal_segment_header(seq: u64, first_lsn: u64) -> [u8; SEGMENT_HEADER_LEN] {
     let mut out = [0; SEGMENT_HEADER_LEN];
     out[..8].copy_from_slice(&SEGMENT_MAGIC);
     out[8] = VERSION;
@@ -238,7 +237,7 @@ pub(crate) enum SegmentHeader {
 }
 
 /// Decodes a segment's header.
-pub(crate) fn decode_segment_header(bytes: &[u8]) -> SegmentHeader {
+pub(crate) fn decode_wal_segment_header(bytes: &[u8]) -> SegmentHeader {
     let Some(bytes) = bytes.get(..SEGMENT_HEADER_LEN) else { return SegmentHeader::Empty };
     if bytes.iter().all(|&b| b == 0) {
         return SegmentHeader::Empty;
@@ -265,7 +264,7 @@ pub(crate) struct TableRow {
 const TABLE_ROW_LEN: usize = 80;
 
 /// Encodes the group table, which has the state of each Raft group, as the body of a record.
-pub(crate) fn encode_group_table(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
+pub(crate) fn encode_raft_group_states(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + rows.len() * TABLE_ROW_LEN);
     out.extend_from_slice(&(rows.len() as u64).to_le_bytes());
     for (group, row) in rows {
@@ -290,7 +289,7 @@ pub(crate) fn encode_group_table(rows: &[(GroupId, TableRow)]) -> Vec<u8> {
 
 /// Decodes the group table from the body of a record. Returns `None` if the length does not match
 /// the row count.
-pub(crate) fn decode_group_table(body: &[u8]) -> Option<Vec<(GroupId, TableRow)>> {
+pub(crate) fn decode_raft_group_states(body: &[u8]) -> Option<Vec<(GroupId, TableRow)>> {
     let rows = body.get(8..)?;
     if read_u64_at(body, 0) != (rows.len() / TABLE_ROW_LEN) as u64 || rows.len() % TABLE_ROW_LEN != 0 {
         return None;

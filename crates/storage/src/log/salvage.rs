@@ -12,9 +12,9 @@ use prometheus_client::registry::Registry;
 use super::record::Kind;
 use super::shared::PendingRecord;
 use super::state::{EntrySlot, EntryStatus};
-use super::{GroupId, LogConfig, LogError, LogFiles, LogId, scan, segment_name, writer};
+use super::{GroupId, LogConfig, LogError, LogFiles, LogId, scan, wal_segment_file_name, writer};
 
-/// The result of salvaging a corrupt group.
+/// The result of salvaging the corrupt log of one Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvagedGroup {
     /// The Raft group whose log was salvaged.
@@ -35,7 +35,7 @@ pub(crate) fn salvage_wal(
     durable: &[(GroupId, LogId)],
 ) -> Result<Vec<SalvagedGroup>, LogError> {
     let dir_name = files.display_name();
-    let mut scanned = scan::scan_segments(&**files, true)?;
+    let mut scanned = scan::replay_wal_segments(&**files, true)?;
     let old_segments: Vec<u64> = scanned.segments.keys().copied().collect();
 
     let mut report = Vec::new();
@@ -80,7 +80,7 @@ pub(crate) fn salvage_wal(
 
     for &seq in &old_segments {
         files
-            .copy_to_quarantine(&segment_name(seq))
+            .copy_to_quarantine(&wal_segment_file_name(seq))
             .map_err(LogError::map_io_error(&dir_name, "copy to quarantine"))?;
     }
 
@@ -141,7 +141,7 @@ pub(crate) fn salvage_wal(
 
     for seq in old_segments {
         files
-            .remove(&segment_name(seq))
+            .remove(&wal_segment_file_name(seq))
             .map_err(LogError::map_io_error(&dir_name, "remove salvaged segment"))?;
     }
     files.sync_dir().map_err(LogError::map_io_error(&dir_name, "fsync"))?;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 use super::files::{LogFile, LogFiles};
 use super::record::{
-    self, Kind, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, record_len,
+    self, Kind, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, wal_record_size_on_disk,
 };
 use super::state::{EntrySlot, EntryStatus, GroupLog, RecordPosition};
-use super::{GroupId, LogError, LogId, Vote, parse_segment_number, segment_name};
+use super::{GroupId, LogError, LogId, Vote, parse_segment_number, wal_segment_file_name};
 
 /// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
@@ -30,8 +30,8 @@ const SECTOR: usize = 512;
 pub(crate) struct Tail {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
-    /// The offset of the last batch of records. That batch is rewritten before anything else,
-    /// because its fsync may not have completed.
+    /// The offset of the WAL's last batch of records. That batch is written again before any new
+    /// record, because its fsync may not have completed.
     pub(crate) rewrite_from: u64,
     /// The end of the torn write. The bytes from `offset` up to here must be zeroed before writing
     /// continues.
@@ -61,8 +61,9 @@ pub(crate) struct ScanResult {
     /// For each WAL segment that ends with a rollover record, the number of the segment in which
     /// the WAL continues.
     rolls: HashMap<u64, u64>,
-    /// Whether the lost records just before the next record were already attributed to a group, so
-    /// that the gap in sequence numbers is not reported again.
+    /// Whether the lost WAL records just before the next record were already attributed to a Raft
+    /// group, so that the resulting gap in record sequence numbers is not reported as another
+    /// corruption.
     is_gap_attributed: bool,
 }
 
@@ -87,26 +88,27 @@ enum SegmentPart {
 
 /// Reads and replays all WAL segments. With `ignore_missing`, missing segment files are not an
 /// error.
-pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Result<ScanResult, LogError> {
+pub(crate) fn replay_wal_segments(files: &dyn LogFiles, ignore_missing: bool) -> Result<ScanResult, LogError> {
     let dir_name = files.display_name();
     let names = files.list_names().map_err(LogError::map_io_error(&dir_name, "list"))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_number(name)).collect();
     numbers.sort_unstable();
     let mut result = ScanResult { next_lsn: 1, ..ScanResult::default() };
 
-    // The live segments are those up to the last one that holds a header or a record.
+    // The WAL consists of the segment files up to the last one that holds a header or a record;
+    // later ones are unused.
     let mut n_live = numbers.len();
     while let Some(&seq) = n_live.checked_sub(1).and_then(|at| numbers.get(at)) {
-        if is_segment_used(files, &dir_name, seq)? {
+        if has_wal_segment_been_written(files, &dir_name, seq)? {
             break;
         }
         n_live -= 1;
     }
 
     for (position, &seq) in numbers[n_live..].iter().enumerate() {
-        let file = open_segment(files, &dir_name, seq)?;
+        let file = open_wal_segment(files, &dir_name, seq)?;
         let expected = n_live.checked_sub(1).and_then(|at| numbers.get(at)).map_or(1, |last| last + 1);
-        let all_zero = len_without_trailing_zeros(&read_segment_bytes(&*file, &dir_name, seq)?) == 0;
+        let all_zero = len_without_trailing_zeros(&read_wal_segment_bytes(&*file, &dir_name, seq)?) == 0;
         if position == 0 && seq == expected && all_zero {
             result.spare = Some((seq, file));
         } else {
@@ -119,14 +121,14 @@ pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Resul
             && seq != previous + 1
             && !ignore_missing
         {
-            return Err(LogError::SegmentMissing { place: dir_name, name: segment_name(previous + 1) });
+            return Err(LogError::SegmentMissing { place: dir_name, name: wal_segment_file_name(previous + 1) });
         }
 
-        let file = open_segment(files, &dir_name, seq)?;
-        let bytes = read_segment_bytes(&*file, &dir_name, seq)?;
-        if let SegmentHeader::Newer(version) = record::decode_segment_header(&bytes) {
+        let file = open_wal_segment(files, &dir_name, seq)?;
+        let bytes = read_wal_segment_bytes(&*file, &dir_name, seq)?;
+        if let SegmentHeader::Newer(version) = record::decode_wal_segment_header(&bytes) {
             let known = record::VERSION;
-            return Err(LogError::NewerFormat { place: dir_name, name: segment_name(seq), version, known });
+            return Err(LogError::NewerFormat { place: dir_name, name: wal_segment_file_name(seq), version, known });
         }
         let is_last = position + 1 == n_live;
         result.replay_segment(seq, &bytes, is_last, position == 0);
@@ -139,18 +141,18 @@ pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Resul
         && !result.unused_segments.contains(&next)
         && !ignore_missing
     {
-        return Err(LogError::SegmentMissing { place: dir_name, name: segment_name(next) });
+        return Err(LogError::SegmentMissing { place: dir_name, name: wal_segment_file_name(next) });
     }
     Ok(result)
 }
 
-fn open_segment(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
-    let name = segment_name(seq);
+fn open_wal_segment(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
+    let name = wal_segment_file_name(seq);
     files.open(&name).map_err(LogError::map_io_error(format!("{dir_name}/{name}"), "open"))
 }
 
-fn read_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Vec<u8>, LogError> {
-    let name = || format!("{dir_name}/{}", segment_name(seq));
+fn read_wal_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Vec<u8>, LogError> {
+    let name = || format!("{dir_name}/{}", wal_segment_file_name(seq));
     let len = file.len().map_err(LogError::map_io_error(name(), "length"))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
     file.read_at(0, &mut bytes).map_err(LogError::map_io_error(name(), "read"))?;
@@ -158,16 +160,16 @@ fn read_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Ve
 }
 
 /// Returns whether a segment was ever used, meaning that its header or any of its records is valid.
-fn is_segment_used(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<bool, LogError> {
-    let file = open_segment(files, dir_name, seq)?;
+fn has_wal_segment_been_written(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<bool, LogError> {
+    let file = open_wal_segment(files, dir_name, seq)?;
     let mut head = [0; SEGMENT_HEADER_LEN];
     let is_valid = |head: &[u8]| {
-        matches!(record::decode_segment_header(head), SegmentHeader::Valid { .. } | SegmentHeader::Newer(_))
+        matches!(record::decode_wal_segment_header(head), SegmentHeader::Valid { .. } | SegmentHeader::Newer(_))
     };
     if file.read_at(0, &mut head).is_ok() && is_valid(&head) {
         return Ok(true);
     }
-    let bytes = read_segment_bytes(&*file, dir_name, seq)?;
+    let bytes = read_wal_segment_bytes(&*file, dir_name, seq)?;
     Ok(find_next_record_header(&bytes, SEGMENT_HEADER_LEN, 0).is_some())
 }
 
@@ -186,7 +188,7 @@ fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
 /// Finds the next valid header at or after `from` whose sequence number is above `lsn`.
 fn find_next_record_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
     loop {
-        let offset = record::find_record_magic(bytes, from)?;
+        let offset = record::find_next_wal_record_magic_number(bytes, from)?;
         match RecordHeader::decode(&bytes[offset..]) {
             Some(header) if header.lsn > lsn => return Some((offset, header)),
             _ => from = offset + 8,
@@ -219,8 +221,9 @@ impl ScanResult {
 
     fn replay_segment(&mut self, seq: u64, bytes: &[u8], is_last: bool, is_first: bool) {
         let (parts, end) = self.split_into_records(bytes, seq);
-        // For each record or unreadable range of the segment, finds the highest number of a write
-        // batch after it. A record of a later batch proves that the earlier bytes were fsynced.
+        // For each record or unreadable range of the WAL segment, finds the highest batch number
+        // among the records after it. Each batch is fsynced before the next is written, so a record
+        // of a later batch proves that the earlier bytes were fsynced.
         let mut later_batch = vec![0; parts.len()];
         let mut highest = if is_last { 0 } else { u64::MAX };
         for (position, part) in parts.iter().enumerate().rev() {
@@ -253,10 +256,10 @@ impl ScanResult {
                     }
                     self.next_lsn = header.lsn + 1;
                     self.last_group = Some(header.group);
-                    tail.offset = *offset as u64 + record_len(header.body_len);
+                    tail.offset = *offset as u64 + wal_record_size_on_disk(header.body_len);
                 }
                 SegmentPart::BadBody { header, at: offset } => {
-                    let to = offset + record_len(header.body_len) as usize;
+                    let to = offset + wal_record_size_on_disk(header.body_len) as usize;
                     if header.lsn >= later_batch[position] && looks_like_torn_write(bytes, *offset, to) {
                         self.torn_bytes += (end - offset) as u64;
                         tail.dirty_to = end as u64;
@@ -282,7 +285,7 @@ impl ScanResult {
         }
 
         if is_first && tables == 0 && !parts.is_empty() {
-            let reason: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
+            let reason: Arc<str> = format!("{}: the group table is corrupt", wal_segment_file_name(seq)).into();
             self.mark_all_groups_possibly_corrupt(&reason);
         }
         if is_last {
@@ -305,7 +308,7 @@ impl ScanResult {
                     RecordHeader::decode_with_bit_repair(&bytes[at..]).filter(|header| header.lsn == lsn + 1);
                 if header.is_some() {
                     self.repaired_headers += 1;
-                    tracing::warn!(segment = %segment_name(seq), offset = at, "corrected a flipped bit in a WAL record");
+                    tracing::warn!(segment = %wal_segment_file_name(seq), offset = at, "corrected a flipped bit in a WAL record");
                 }
             }
 
@@ -317,7 +320,7 @@ impl ScanResult {
             };
 
             lsn = header.lsn;
-            let to = at + record_len(header.body_len) as usize;
+            let to = at + wal_record_size_on_disk(header.body_len) as usize;
             if bytes
                 .get(at..to)
                 .is_some_and(|record| header.record_body_if_checksum_matches(record).is_some())
@@ -336,13 +339,13 @@ impl ScanResult {
         if header.lsn > self.next_lsn {
             let reason: Arc<str> = format!(
                 "{} at {offset}: records {} to {} are missing before it",
-                segment_name(seq),
+                wal_segment_file_name(seq),
                 self.next_lsn,
                 header.lsn - 1
             )
             .into();
-            // Records are missing here. Unless an unreadable range before this record already
-            // identified their group, any group may be affected.
+            // WAL records are missing before this one. Unless the preceding unreadable bytes
+            // already revealed which Raft group they belonged to, any group may have lost entries.
             if !self.is_gap_attributed {
                 self.corrupt_records += 1;
                 self.mark_all_groups_possibly_corrupt(&reason);
@@ -362,7 +365,7 @@ impl ScanResult {
                     bytes: None,
                 };
                 let gap_reason: Arc<str> =
-                    format!("entries before the one in {} at {offset} are missing", segment_name(seq)).into();
+                    format!("entries before the one in {} at {offset} are missing", wal_segment_file_name(seq)).into();
                 self.raft_group_log_mut(header.group).append_recovered_log_entry(
                     header.index,
                     slot,
@@ -388,19 +391,19 @@ impl ScanResult {
 
     fn replay_raft_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
         let rows =
-            header.record_body_if_checksum_matches(&bytes[offset..]).and_then(record::decode_group_table);
+            header.record_body_if_checksum_matches(&bytes[offset..]).and_then(record::decode_raft_group_states);
         let Some(rows) = rows else {
             // The record's checksum matched, so its table of Raft group states was written
             // incorrectly rather than corrupted later.
             let reason: Arc<str> =
-                format!("{} at {offset}: failed to decode the group table", segment_name(seq)).into();
+                format!("{} at {offset}: failed to decode the group table", wal_segment_file_name(seq)).into();
             self.mark_all_groups_possibly_corrupt(&reason);
             return;
         };
 
         let gap_reason: Arc<str> = format!(
             "the table in {} at {offset} counts entries that are missing before it",
-            segment_name(seq)
+            wal_segment_file_name(seq)
         )
         .into();
         self.groups.retain(|group, _| rows.iter().any(|(row, _)| row == group));
@@ -425,7 +428,7 @@ impl ScanResult {
     fn report_corrupt_record_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
         self.record_corruption(seq);
         let what: Arc<str> =
-            format!("{} at {offset}: the checksum of record {} is wrong", segment_name(seq), header.lsn)
+            format!("{} at {offset}: the checksum of record {} is wrong", wal_segment_file_name(seq), header.lsn)
                 .into();
         tracing::error!(group = header.group.0, index = header.index, %what, "corrupt WAL record");
 
@@ -454,7 +457,7 @@ impl ScanResult {
     ) {
         self.record_corruption(seq);
         let what: Arc<str> =
-            format!("{} at {from}: {} bytes are not a valid record", segment_name(seq), to - from).into();
+            format!("{} at {from}: {} bytes are not a valid record", wal_segment_file_name(seq), to - from).into();
         tracing::error!(%what, "corrupt WAL record");
 
         let affected_group = match next {
@@ -468,8 +471,8 @@ impl ScanResult {
 
         self.is_gap_attributed = true;
         match affected_group {
-            // The lost record belongs to no Raft group. The table of group states is stored twice,
-            // so losing one copy is harmless.
+            // The lost WAL record belongs to no single Raft group. The table of all groups' states,
+            // which such a record holds, is stored twice, so losing one copy is harmless.
             Some(group) if group == record::NO_GROUP => {}
             Some(group) => self.raft_group_log_mut(group).suspect_reason = Some(what),
             None => self.mark_all_groups_possibly_corrupt(&what),

@@ -16,7 +16,7 @@ use super::record::{Kind, RECORD_HEADER_LEN, RecordHeader};
 use super::state::{EntryStatus, GroupLog, RecordPosition};
 use super::{
     FlushCallback, GroupId, LogConfig, LogEntry, LogError, LogFile, LogFiles, LogId, SegmentRetention,
-    segment_name,
+    wal_segment_file_name,
 };
 
 /// The memory overhead of a cached entry in bytes.
@@ -51,14 +51,16 @@ impl PendingRecord {
 pub(crate) struct State {
     pub(crate) groups: HashMap<GroupId, GroupLog>,
     pub(crate) queue: VecDeque<PendingRecord>,
-    /// The number of purges, truncations and group removals that are queued or being written. While
-    /// it is not zero, memory is ahead of the disk and no segment may be deleted.
+    /// The number of WAL purges, truncations and Raft group removals that are queued or being
+    /// written. While it is not zero, the in-memory state is ahead of the disk and no WAL segment
+    /// may be deleted.
     pub(crate) pending_removals: usize,
     pub(crate) last_append_id: u64,
-    /// The number of records ever queued. `n_flushed` of them are durable.
+    /// The number of WAL records ever queued. The first `n_flushed` of them are durable.
     pub(crate) n_queued: u64,
     pub(crate) n_flushed: u64,
-    /// The callbacks of flush barriers, each with the value of `n_flushed` at which it runs.
+    /// The callbacks that wait until all earlier WAL records are durable, each with the value of
+    /// `n_flushed` at which it runs.
     pub(crate) barriers: Vec<(u64, FlushCallback)>,
     /// The group, index and memory cost of each cached entry, oldest first.
     pub(crate) cached: VecDeque<(GroupId, u64, usize)>,
@@ -86,8 +88,8 @@ impl State {
         self.queue.push_back(record);
     }
 
-    /// Records that `records` more records are durable, and returns the barrier callbacks that are
-    /// now due.
+    /// Records that `records` more WAL records are durable, and returns the callbacks that were
+    /// waiting for them.
     pub(crate) fn mark_records_durable(&mut self, records: usize) -> Vec<FlushCallback> {
         self.n_flushed += records as u64;
         let flushed = self.n_flushed;
@@ -120,8 +122,8 @@ impl State {
         self.cached.push_back((record.group, record.id.index, cost));
         self.cached_bytes += cost;
 
-        // Purged entries still count against the cache size until their turn to be evicted, so the
-        // cache never exceeds its limit.
+        // Purged log entries still count against the size of the entry cache until their turn to be
+        // evicted. That only overestimates its size, so it never exceeds its limit.
         while self.cached_bytes > cache_bytes {
             let Some((group, index, cost)) = self.cached.pop_front() else { break };
             self.cached_bytes -= cost;
@@ -135,7 +137,7 @@ impl State {
     }
 
     /// Returns the oldest segment that some group still needs.
-    pub(crate) fn oldest_needed_segment(&self) -> Option<u64> {
+    pub(crate) fn oldest_needed_wal_segment(&self) -> Option<u64> {
         let first_segment = |group: &GroupLog| {
             group.slots.iter().find_map(|slot| match slot.status {
                 EntryStatus::Stored(position) => Some(position.segment),
@@ -146,7 +148,7 @@ impl State {
     }
 }
 
-/// The state shared by callers and the flusher.
+/// The WAL state shared by the callers of the WAL and its flusher thread.
 pub(crate) struct Shared {
     pub(crate) files: Arc<dyn LogFiles>,
     pub(crate) config: LogConfig,
@@ -238,8 +240,8 @@ impl Shared {
         Ok(entries)
     }
 
-    /// Marks a corrupt entry as lost, so that the corruption is reported when the group is next
-    /// started.
+    /// Marks a corrupt WAL entry as lost, so that the corruption is reported when its Raft group is
+    /// next started.
     fn mark_log_entry_lost(&self, group: GroupId, index: u64, error: &LogError) {
         let LogError::Corrupt { what, .. } = error else { return };
         let mut state = self.state.lock();
@@ -294,8 +296,8 @@ impl Shared {
         file: &dyn LogFile,
         position: RecordPosition,
     ) -> Result<Bytes, LogError> {
-        let name = segment_name(position.segment);
-        let size = super::record::record_len(len) as usize;
+        let name = wal_segment_file_name(position.segment);
+        let size = super::record::wal_record_size_on_disk(len) as usize;
         let mut record = vec![0; size];
         file.read_at(position.offset, &mut record)
             .map_err(LogError::map_io_error(format!("{}/{name}", self.files.display_name()), "read"))?;

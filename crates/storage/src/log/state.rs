@@ -1,5 +1,5 @@
-//! The WAL's in-memory state per group: the vote, the committed and purged indexes, and the
-//! position of each entry.
+//! The WAL's in-memory state per Raft group: the vote, the committed and purged log indexes, and
+//! the position of each log entry.
 //!
 //! Pure bookkeeping without files or threads, the same for appends and for replay. A `Lost` slot is an entry that is known
 //! to have existed and is corrupt.
@@ -30,7 +30,7 @@ pub(crate) enum EntryStatus {
     Queued,
     /// The entry is durable at this position in the WAL.
     Stored(RecordPosition),
-    /// The entry was fsynced but is now corrupt.
+    /// The log entry was fsynced to the WAL but is now corrupt.
     Lost,
 }
 
@@ -56,9 +56,9 @@ pub(crate) struct GroupLog {
     pub(crate) committed: Option<LogId>,
     /// Whether `committed` changed since it was last written to the WAL.
     pub(crate) committed_dirty: bool,
-    /// The id of the log entry just before the first one in `slots`, if it is known.
+    /// The id of the Raft log entry just before the first retained one, if it is known.
     base: Option<LogId>,
-    /// The log index of `slots[0]`.
+    /// The Raft log index of the first retained entry, `slots[0]`.
     first_index: u64,
     pub(crate) slots: VecDeque<EntrySlot>,
     /// A description of the corruption if a WAL record of unknown content was lost, which makes all
@@ -106,8 +106,9 @@ impl GroupLog {
         let keep = from.saturating_sub(self.first_index).min(self.slots.len() as u64);
         self.slots.truncate(keep as usize);
         if self.slots.is_empty() && self.base.is_some_and(|base| base.index >= from) {
-            // The truncation falls within entries that are missing or purged, so `base` (the entry
-            // before the retained ones) must move back. Missing entries before `from` stay missing.
+            // The log is truncated at an index whose entry is missing or purged, so `base` (the id
+            // of the entry before the retained ones) must move back to just before `from`. Missing
+            // entries before `from` stay missing.
             self.base = match self.purged {
                 Some(purged) if purged.index >= from => None,
                 Some(purged) if purged.index + 1 == from => Some(purged),
@@ -147,7 +148,7 @@ impl GroupLog {
         self.append_log_entry(index, slot);
     }
 
-    /// Records that the entries `from..to` existed and are lost.
+    /// Records that the Raft log entries `from..to` existed but are corrupt or missing in the WAL.
     pub(crate) fn mark_entries_lost(&mut self, from: u64, to: u64, reason: &Arc<str>) {
         self.loss_reason.get_or_insert_with(|| Arc::clone(reason));
         if to - from > MAX_LISTED_HOLE {
@@ -185,8 +186,9 @@ impl GroupLog {
         }
     }
 
-    /// Applies the Raft group's persisted state in `row`: its vote and its purged, committed and
-    /// last log ids. Entries that these imply but that were not found are marked as lost.
+    /// Applies the Raft group's state as read from the WAL: its vote and its purged, committed and
+    /// last log ids. Log entries that must exist according to these ids, but were not found, are
+    /// marked as lost.
     pub(crate) fn apply_persisted_group_state(&mut self, row: &TableRow, gap_reason: &Arc<str>) {
         self.vote = row.vote;
         self.committed = row.committed;
@@ -224,8 +226,8 @@ impl GroupLog {
 
     /// Returns the index of the first entry that is missing or corrupt and not purged.
     pub(crate) fn first_lost_log_index(&self) -> Option<u64> {
-        // `base`, the entry before the retained ones, should be the last purged entry. If it is
-        // later, the entries in between are missing.
+        // The log entry before the first retained one (`base`) should be the last purged entry. If
+        // it has a higher index, the entries in between are missing.
         let purged = self.purged.map(|purged| purged.index);
         if self.base.is_some_and(|base| purged.is_none_or(|purged| purged < base.index)) {
             return Some(purged.map_or(0, |purged| purged + 1));
@@ -251,8 +253,8 @@ impl GroupLog {
             }
         }
 
-        // If a WAL record of unknown content was lost, a vote from an earlier term than the Raft
-        // group's entries may be outdated, and is discarded.
+        // If a WAL record of unknown content was lost, it may have held a newer vote. So discard a
+        // vote whose term is earlier than that of the Raft group's log entries.
         let highest_term = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
         if self.suspect_reason.is_some()
             && let Some(term) = highest_term

@@ -2,8 +2,9 @@
 //! because that determines where writing continues.
 //!
 //! A batch consists of all queued records up to a size limit: one write, one `fdatasync`, then the
-//! callbacks. When a batch does not fit, the log rolls: a roll record ends the old segment, and the
-//! next one (preallocated, with its name already fsynced) first gets its header and table.
+//! callbacks. When a batch does not fit into the current segment, a roll record ends that segment.
+//! The next one (preallocated, with its name already fsynced) begins with its header and a table of
+//! the log state of every Raft group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use prometheus_client::registry::Registry;
 
 use super::metrics::LogMetrics;
 use super::record::{
-    self, Kind, NO_GROUP, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, TableRow, record_len,
+    self, Kind, NO_GROUP, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, TableRow, wal_record_size_on_disk,
 };
 use super::scan::{self, ScanResult};
 use super::shared::{PendingRecord, Shared, State};
 use super::state::RecordPosition;
-use super::{GroupId, LogConfig, LogError, LogFile, LogFiles, LogId, Vote, segment_name};
+use super::{GroupId, LogConfig, LogError, LogFile, LogFiles, LogId, Vote, wal_segment_file_name};
 
 /// The state of the WAL's flusher: the current segment and write position. It is not shared with
 /// callers.
@@ -36,18 +37,19 @@ pub(crate) struct Writer {
     buffer: Vec<u8>,
 }
 
-/// Opens the log: replays it, makes its tail durable, and prepares for writing.
+/// Opens the WAL: replays it, fsyncs its last records, and prepares for appending.
 pub(crate) fn open_wal(
     files: Arc<dyn LogFiles>,
     config: LogConfig,
     clock: Arc<dyn Clock>,
     registry: &mut Registry,
 ) -> Result<(Arc<Shared>, Writer), LogError> {
-    let scanned = scan::scan_segments(&*files, false)?;
+    let scanned = scan::replay_wal_segments(&*files, false)?;
     open_wal_from_scan(files, config, clock, registry, scanned, 1)
 }
 
-/// Prepares for writing after the tail of `scanned`, or in segment `first_seq` if it has no tail.
+/// Prepares for appending to the WAL after the last record in `scanned`, or in segment number
+/// `first_seq` if the scan found nowhere to continue.
 pub(crate) fn open_wal_from_scan(
     files: Arc<dyn LogFiles>,
     mut config: LogConfig,
@@ -72,7 +74,7 @@ pub(crate) fn open_wal_from_scan(
     }
     for &seq in &scanned.unused_segments {
         files
-            .remove(&segment_name(seq))
+            .remove(&wal_segment_file_name(seq))
             .map_err(LogError::map_io_error(&dir_name, "remove unused segment"))?;
     }
 
@@ -98,16 +100,16 @@ pub(crate) fn open_wal_from_scan(
             let file = state.segments.get(&tail.segment).map(Arc::clone);
             drop(state);
             let Some(file) = file else {
-                let name = segment_name(tail.segment);
+                let name = wal_segment_file_name(tail.segment);
                 return Err(LogError::SegmentMissing { place: dir_name, name });
             };
             let tail_error = || {
                 LogError::map_io_error(
-                    format!("{dir_name}/{}", segment_name(tail.segment)),
+                    format!("{dir_name}/{}", wal_segment_file_name(tail.segment)),
                     "finalize last segment",
                 )
             };
-            make_tail_durable(&*file, &tail).map_err(tail_error())?;
+            rewrite_and_fsync_wal_tail(&*file, &tail).map_err(tail_error())?;
             Writer {
                 seq: tail.segment,
                 file,
@@ -122,7 +124,7 @@ pub(crate) fn open_wal_from_scan(
         None => {
             let file = match scanned.spare {
                 Some((seq, file)) if seq == first_seq => file,
-                _ => create_segment(&shared, first_seq)?,
+                _ => create_wal_segment(&shared, first_seq)?,
             };
             let mut writer = Writer {
                 seq: first_seq,
@@ -139,16 +141,16 @@ pub(crate) fn open_wal_from_scan(
         }
     };
 
-    writer.write_group_table_if_possible(&shared)?;
+    writer.write_raft_log_states_if_possible(&shared)?;
     writer.preallocate_next_segment(&shared);
     writer.update_space_stats(&shared);
     writer.remove_unneeded_segments(&shared);
     Ok((Arc::new(shared), writer))
 }
 
-/// Rewrites the last batch, zeroes the bytes after it, and fsyncs both. The batch's fsync may have
-/// failed, in which case the page cache differs from the disk.
-fn make_tail_durable(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<()> {
+/// Rewrites the last batch of WAL records, zeroes the bytes after it, and fsyncs both. The batch's
+/// original fsync may have failed, in which case the page cache differs from the disk.
+fn rewrite_and_fsync_wal_tail(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<()> {
     let len = file.len()?;
     let end = tail.offset.min(len);
     let mut last_batch =
@@ -168,8 +170,8 @@ fn make_tail_durable(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<(
 }
 
 /// Creates segment `seq` and makes its directory entry durable.
-fn create_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
-    let name = segment_name(seq);
+fn create_wal_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
+    let name = wal_segment_file_name(seq);
     let path = format!("{}/{name}", shared.files.display_name());
     let file = shared
         .files
@@ -181,7 +183,7 @@ fn create_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogErro
 }
 
 impl Writer {
-    /// Writes until the log is closed, abandoned, or a write fails.
+    /// Writes queued records to the WAL until it is closed or abandoned, or a write fails.
     pub(crate) fn run_flush_loop(mut self, shared: &Shared) {
         loop {
             let mut state = shared.state.lock();
@@ -195,8 +197,8 @@ impl Writer {
         }
     }
 
-    /// Writes one batch of queued records. Returns `false` if it was the last one: the log is
-    /// closed or abandoned, or a write failed.
+    /// Writes one batch of queued records to the WAL. Returns `false` if it was the last one: the
+    /// WAL is closed or abandoned, or a write failed.
     pub(crate) fn flush_next_batch(&mut self, shared: &Shared) -> bool {
         let mut batch = Vec::new();
         let closing = {
@@ -209,7 +211,7 @@ impl Writer {
                 barriers.into_iter().for_each(|waiter| waiter(Err(LogError::Closed)));
                 return false;
             }
-            take_batch_of_queued_records(&mut state, &mut batch, shared.config.batch_bytes);
+            take_batch_of_queued_wal_records(&mut state, &mut batch, shared.config.batch_bytes);
             state.closing && state.queue.is_empty()
         };
 
@@ -221,8 +223,8 @@ impl Writer {
         }
 
         let n_removals = batch.iter().filter(|op| removes_log_entries(op)).count();
-        // WAL records of commit indexes do not count as flushed queue records, because they were
-        // added to the batch without being queued.
+        // Count only the WAL records that came from the write queue. Records of Raft commit indexes
+        // were added directly to the batch.
         let records = batch.iter().filter(|op| op.kind != Kind::Committed).count();
         run_flush_callbacks(batch.drain(..), &Ok(()));
         let barriers = shared.state.lock().mark_records_durable(records);
@@ -235,15 +237,15 @@ impl Writer {
         self.preallocate_next_segment(shared);
         self.update_space_stats(shared);
         if closing {
-            self.write_group_table_and_close(shared);
+            self.write_raft_log_states_and_close(shared);
         }
         !closing
     }
 
     /// Finishes a clean shutdown by writing the group table (the log state of every Raft group),
     /// which proves that all earlier WAL records were fsynced.
-    fn write_group_table_and_close(&mut self, shared: &Shared) {
-        let result = self.write_group_table_if_possible(shared);
+    fn write_raft_log_states_and_close(&mut self, shared: &Shared) {
+        let result = self.write_raft_log_states_if_possible(shared);
         let mut state = shared.state.lock();
         state.closed = true;
         if let Err(error) = result {
@@ -270,7 +272,8 @@ impl Writer {
         barriers.into_iter().for_each(|waiter| waiter(Err(failed.clone())));
     }
 
-    /// Writes and fsyncs a batch, and then records the positions of its entries.
+    /// Writes and fsyncs a batch of WAL records, and then records the file position of each Raft
+    /// log entry in it.
     pub(crate) fn write_batch(
         &mut self,
         shared: &Shared,
@@ -279,7 +282,7 @@ impl Writer {
         if batch.is_empty() {
             return Ok(());
         }
-        let size: u64 = batch.iter().map(|op| record_len(op.body.len() as u32)).sum();
+        let size: u64 = batch.iter().map(|op| wal_record_size_on_disk(op.body.len() as u32)).sum();
         if self.offset + size + RECORD_HEADER_LEN as u64 > self.segment_len(shared) {
             self.roll_segment(shared)?;
         }
@@ -301,7 +304,7 @@ impl Writer {
                 batch_lsn,
                 &mut buffer,
             );
-            self.apply_record_to_group_state(record);
+            self.apply_record_to_raft_log_state(record);
         }
 
         let should_sync = self.sync_needed(shared, batch);
@@ -358,7 +361,7 @@ impl Writer {
 
     /// Writes `bytes` at the end of the log, and fsyncs them if `sync` is set.
     fn append_bytes(&mut self, shared: &Shared, bytes: &[u8], sync: bool) -> Result<(), LogError> {
-        let path = || format!("{}/{}", shared.files.display_name(), segment_name(self.seq));
+        let path = || format!("{}/{}", shared.files.display_name(), wal_segment_file_name(self.seq));
         self.file.write_at(self.offset, bytes).map_err(LogError::map_io_error(path(), "write"))?;
         if sync {
             self.file.sync().map_err(LogError::map_io_error(path(), "fsync"))?;
@@ -399,7 +402,7 @@ impl Writer {
 
     /// Applies a written WAL record to the log state of its Raft group, so that the next table of
     /// all groups' states includes it.
-    fn apply_record_to_group_state(&mut self, record: &PendingRecord) {
+    fn apply_record_to_raft_log_state(&mut self, record: &PendingRecord) {
         if record.kind == Kind::Forget {
             self.table_rows.remove(&record.group);
             return;
@@ -435,12 +438,12 @@ impl Writer {
         shared.config.segment_bytes
     }
 
-    /// Ends the current segment and continues in the next one.
+    /// Ends the current WAL segment file and continues in the next one.
     fn roll_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
         let next = self.seq + 1;
         let file = match self.spare.take() {
             Some((seq, file)) if seq == next => file,
-            _ => create_segment(shared, next)?,
+            _ => create_wal_segment(shared, next)?,
         };
 
         let mut record = Vec::with_capacity(RECORD_HEADER_LEN);
@@ -454,13 +457,13 @@ impl Writer {
         self.start_segment(shared)
     }
 
-    /// Writes the header and the group table of a new segment. The table is written twice, so that
-    /// no single fault loses it.
+    /// Writes the header of a new WAL segment and the table of every Raft group's log state. The
+    /// table is written twice, so that no single fault loses it.
     fn start_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
-        let mut bytes = record::encode_segment_header(self.seq, self.next_lsn).to_vec();
+        let mut bytes = record::encode_wal_segment_header(self.seq, self.next_lsn).to_vec();
         debug_assert_eq!(bytes.len(), SEGMENT_HEADER_LEN, "layout of the segment header");
         let batch_lsn = self.next_lsn;
-        let table = self.encode_group_table_body();
+        let table = self.encode_raft_log_states();
         for _ in 0..2 {
             self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
         }
@@ -469,22 +472,22 @@ impl Writer {
         Ok(())
     }
 
-    fn encode_group_table_body(&self) -> Vec<u8> {
+    fn encode_raft_log_states(&self) -> Vec<u8> {
         let mut rows: Vec<_> = self.table_rows.iter().map(|(group, row)| (*group, *row)).collect();
         rows.sort_by_key(|(group, _)| *group);
-        record::encode_group_table(&rows)
+        record::encode_raft_group_states(&rows)
     }
 
     /// Writes the group table (the log state of every Raft group) in the middle of a segment, which
     /// proves that all earlier records were fsynced. Skipped if it does not fit, or while a group
     /// is corrupt, because the table would declare that group intact.
-    fn write_group_table_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
+    fn write_raft_log_states_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
         let has_corrupt_group = {
             let state = shared.state.lock();
             state.groups.iter().any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err())
         };
-        let table = self.encode_group_table_body();
-        let size = record_len(table.len() as u32) + RECORD_HEADER_LEN as u64;
+        let table = self.encode_raft_log_states();
+        let size = wal_record_size_on_disk(table.len() as u32) + RECORD_HEADER_LEN as u64;
         if has_corrupt_group || self.offset + size > self.segment_len(shared) {
             return Ok(());
         }
@@ -495,19 +498,19 @@ impl Writer {
         self.append_bytes(shared, &bytes, true)
     }
 
-    /// Preallocates the next segment once this one is half full, so that rolling needs no space
-    /// from the file system.
+    /// Preallocates the next WAL segment once the current one is half full, so that switching to it
+    /// needs no space from the file system.
     fn preallocate_next_segment(&mut self, shared: &Shared) {
         if self.spare.is_some() || self.offset * 2 < self.segment_len(shared) {
             return;
         }
-        match create_segment(shared, self.seq + 1) {
+        match create_wal_segment(shared, self.seq + 1) {
             Ok(file) => self.spare = Some((self.seq + 1, file)),
             Err(error) => tracing::warn!(%error, "failed to preallocate the next WAL segment"),
         }
     }
 
-    /// Publishes the log's disk usage and remaining preallocated space.
+    /// Updates the stats and metrics of the WAL's disk usage and remaining preallocated space.
     fn update_space_stats(&self, shared: &Shared) {
         let spare = u64::from(self.spare.is_some());
         let remaining = self.segment_len(shared).saturating_sub(self.offset);
@@ -518,7 +521,7 @@ impl Writer {
         shared.metrics.disk_bytes.set(i64::try_from(state.disk_bytes).unwrap_or(i64::MAX));
     }
 
-    /// Removes segments that no group needs.
+    /// Removes the WAL segments that no Raft group needs any more.
     fn remove_unneeded_segments(&mut self, shared: &Shared) {
         let unneeded: Vec<u64> = {
             let state = shared.state.lock();
@@ -529,13 +532,13 @@ impl Writer {
             if state.pending_removals > 0 || has_corrupt_group {
                 return;
             }
-            let needed = state.oldest_needed_segment().unwrap_or(self.seq).min(self.seq);
+            let needed = state.oldest_needed_wal_segment().unwrap_or(self.seq).min(self.seq);
             state.segments.range(..needed).map(|(seq, _)| *seq).collect()
         };
 
         for &seq in &unneeded {
-            if let Err(error) = shared.files.remove(&segment_name(seq)) {
-                tracing::warn!(%error, segment = %segment_name(seq), "failed to remove an old WAL segment; will retry");
+            if let Err(error) = shared.files.remove(&wal_segment_file_name(seq)) {
+                tracing::warn!(%error, segment = %wal_segment_file_name(seq), "failed to remove an old WAL segment; will retry");
                 break;
             }
             shared.state.lock().segments.remove(&seq);
@@ -555,7 +558,7 @@ fn removes_log_entries(record: &PendingRecord) -> bool {
 
 /// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds a
 /// record for each commit index that changed.
-fn take_batch_of_queued_records(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
+fn take_batch_of_queued_wal_records(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
     let mut bytes = 0;
     while let Some(record) = state.queue.front() {
         bytes += record.body.len() + RECORD_HEADER_LEN;

@@ -116,7 +116,7 @@ impl PageBuilder {
             if input.histograms.is_empty() { 0 } else { HISTOGRAMS } | if has_starts { STARTS } else { 0 };
         let rows = input.timestamps.len();
         if flags & EXTRA_PARTS == 0 {
-            self.encoder.encode_values(input.values, &mut self.body);
+            self.encoder.encode_float_column(input.values, &mut self.body);
             self.deduplicate_values(rows, start);
         } else {
             self.append_values_histograms_and_start_timestamps(input, flags);
@@ -157,8 +157,9 @@ impl PageBuilder {
         }
     }
 
-    /// Replaces the values from `start` on with a reference if an earlier series has the same
-    /// values, as a histogram's count and its +Inf bucket do.
+    /// Replaces the encoded sample values of the current series (the page body from `start` on)
+    /// with a reference to an earlier series that has the same values, as a histogram's count and
+    /// its +Inf bucket do.
     fn deduplicate_values(&mut self, rows: usize, start: usize) {
         let (earlier_bytes, values) = self.body.split_at(start);
         if values.len() <= 2 {
@@ -180,15 +181,15 @@ impl PageBuilder {
         self.floats.clear();
         self.floats.extend_from_slice(input.values);
         for (row, _) in input.histograms {
-            // Floats at histogram positions are meaningless, and repeating the previous value
-            // compresses best.
+            // The float at the position of a histogram sample is only a placeholder. Repeat the
+            // previous float there, which compresses best.
             let row = *row as usize;
             self.floats[row] = if row > 0 { self.floats[row - 1] } else { 0.0 };
         }
 
         let floats = std::mem::take(&mut self.floats);
         self.append_length_prefixed(|encoder, part| {
-            encoder.encode_values(&floats, part);
+            encoder.encode_float_column(&floats, part);
         });
         self.floats = floats;
 
@@ -196,11 +197,11 @@ impl PageBuilder {
             let positions: Vec<i64> = input.histograms.iter().map(|(row, _)| i64::from(*row)).collect();
             let histograms: Vec<&Histogram> = input.histograms.iter().map(|(_, h)| &**h).collect();
             push_varint(&mut self.body, histograms.len() as u64);
-            self.append_length_prefixed(|encoder, part| encoder.encode_timestamps(&positions, part));
-            self.append_length_prefixed(|encoder, part| encoder.encode_histograms(&histograms, part));
+            self.append_length_prefixed(|encoder, part| encoder.encode_timestamp_column(&positions, part));
+            self.append_length_prefixed(|encoder, part| encoder.encode_histogram_column(&histograms, part));
         }
         if flags & STARTS != 0 {
-            self.append_length_prefixed(|encoder, part| encoder.encode_timestamps(input.starts, part));
+            self.append_length_prefixed(|encoder, part| encoder.encode_timestamp_column(input.starts, part));
         }
     }
 
@@ -243,8 +244,8 @@ impl PageBuilder {
             samples: self.samples,
         };
 
-        // A timestamp column that is a subset of a longer one is not stored. Its series refer to
-        // the longer column and record which rows they have.
+        // A list of timestamps that is a subset of a longer one in the page is not stored. Its
+        // series refer to the longer list and record which of its timestamps they have.
         let mut order: Vec<usize> = (0..self.n_columns).collect();
         order.sort_by_key(|i| std::cmp::Reverse(self.timestamp_columns[*i].len()));
         let mut kept: Vec<usize> = Vec::new();
@@ -275,7 +276,7 @@ impl PageBuilder {
         self.part.clear();
         for column in kept {
             let start = self.part.len();
-            self.encoder.encode_timestamps(&self.timestamp_columns[column], &mut self.part);
+            self.encoder.encode_timestamp_column(&self.timestamp_columns[column], &mut self.part);
             table.columns.push(ColumnEntry {
                 rows: self.timestamp_columns[column].len(),
                 start,

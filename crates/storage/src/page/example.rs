@@ -2,7 +2,7 @@
 
 /// Returns the bytes of the example `name`: the hex digits before the first double space in each
 /// line of its code block.
-pub(crate) fn example_bytes(name: &str) -> Vec<u8> {
+pub(crate) fn read_example_bytes_from_format_doc(name: &str) -> Vec<u8> {
     let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/FORMAT.md"));
     let marker = format!("<!-- example: {name} -->");
     let start = text.find(&marker).unwrap_or_else(|| panic!("FORMAT.md has no example {name}"));

@@ -7,7 +7,7 @@ use super::{MAX_SERIES, PageError, PageReader, presence};
 
 /// Returns the bit that stands for a series in a storage page's 64-bit series bitmap. `slot` is the
 /// index of the series in its scrape source.
-pub(crate) fn series_slot_bitmask(slot: u32) -> u64 {
+pub(crate) fn page_bitmask_for_series_slot(slot: u32) -> u64 {
     1 << (slot as usize % MAX_SERIES)
 }
 
@@ -19,7 +19,7 @@ fn positions_of_set_bits(bits: u64) -> impl Iterator<Item = usize> {
 
 impl<B: AsRef<[u8]>> PageReader<B> {
     /// Returns an excerpt of the storage page: a copy with only the series whose
-    /// [`series_slot_bitmask`] is in `slots`, and those whose values they share. It keeps the time
+    /// [`page_bitmask_for_series_slot`] is in `slots`, and those whose values they share. It keeps the time
     /// range of the whole page, and its bytes are not in the stored page format.
     pub(crate) fn copy_selected_series(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
         let entries = &self.table.series;

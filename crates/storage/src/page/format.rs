@@ -2,7 +2,7 @@
 //! decodes its example.
 
 use model::LogIndex;
-pub(super) use model::varint::push as push_varint;
+pub(super) use model::varint::push_varint as push_varint;
 use model::varint::{self, VarintError, unzigzag};
 
 use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta};
@@ -17,7 +17,8 @@ const OUT_OF_ORDER: u8 = 1;
 /// The flag of a series whose slot (index among its target's series) does not directly follow that
 /// of the previous series in the page.
 const GAP: u8 = 1;
-/// The flag of a series that uses a timestamp column other than the first.
+/// The flag of a series that does not use the first of the timestamp lists (columns) that the
+/// series of a storage page share.
 const COLUMN: u8 = 2;
 /// The flag of a series that has no sample at some timestamps of the page's timestamp column that
 /// it uses.
@@ -31,8 +32,9 @@ const ALL_FLAGS: u8 = 31;
 /// a series has either, the length of its values is written too.
 pub(super) const EXTRA_PARTS: u8 = HISTOGRAMS | STARTS;
 
-/// The encoding tag of a series whose values equal those of an earlier series in the page. It is
-/// followed by one byte with that series' position. No encoding of the chunk crate uses this tag.
+/// The encoding tag of a series whose sample values equal those of an earlier series in the storage
+/// page. It is followed by one byte with that series' position. No value encoding of the `chunk`
+/// crate uses this tag.
 pub(super) const SAME_AS: u8 = 4;
 
 /// The row count and byte range of one timestamp column, as listed in a page's table.
@@ -48,7 +50,8 @@ pub(super) struct ColumnEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeriesEntry {
     pub(super) slot: u32,
-    /// A combination of [`PRESENCE`], [`HISTOGRAMS`] and [`STARTS`].
+    /// Bit flags for the optional parts of the series' data: missing samples ([`PRESENCE`]),
+    /// histograms ([`HISTOGRAMS`]) and start timestamps ([`STARTS`]).
     pub(super) flags: u8,
     pub(super) column: usize,
     pub(super) rows: usize,
@@ -56,7 +59,8 @@ pub(super) struct SeriesEntry {
     pub(super) len: usize,
 }
 
-/// A [`SeriesEntry`] packed into 16 bytes, because the tables of open pages are kept in memory.
+/// A [`SeriesEntry`] packed into 16 bytes, because the series tables of open storage pages are kept
+/// in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PackedEntry {
     pub(super) slot: u32,
@@ -92,8 +96,8 @@ impl PackedEntry {
     }
 }
 
-/// The header and tables that precede the column data. Each `start` is an offset from the page's
-/// first byte.
+/// The header of a storage page, and the tables that locate its encoded timestamps and series. Each
+/// `start` is an offset from the page's first byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PageTable<S = SeriesEntry> {
     pub(super) meta: PageMeta,
@@ -194,7 +198,7 @@ impl PageTable<PackedEntry> {
         let mut rest = &mut series[..];
         let mut next_slot = 0u64;
         loop {
-            let n_simple = read_series_entries_fast_path(&mut reader, next_slot, rest);
+            let n_simple = decode_page_series_table_fast_path(&mut reader, next_slot, rest);
             next_slot += n_simple as u64;
             let Some((entry, after)) = rest[n_simple..].split_first_mut() else { break };
             rest = after;
@@ -218,8 +222,8 @@ impl PageTable<PackedEntry> {
         }
 
         let mut offset = reader.offset;
-        // The offset cannot overflow: it sums at most 128 lengths, each bounded by the page size or
-        // by 2^14.
+        // The byte offset into the storage page cannot overflow: it sums at most 128 lengths, each
+        // bounded by the page size or by 2^14.
         let mut assign_offset = |len: usize| {
             offset += len;
             offset - len
@@ -236,12 +240,12 @@ impl PageTable<PackedEntry> {
     }
 }
 
-/// The fast path for decoding typical entries of a page's series table: no gap in `slot`, a sample
-/// at every timestamp of the first column, and a length of one or two bytes. Sets `slot` and `len`
-/// of the leading `entries` of that form and returns their number. Not inlined, because its
-/// variables would then not stay in registers.
+/// The fast path for decoding typical entries of a storage page's series table: the series directly
+/// follows the previous one, has a sample at each of the page's shared timestamps, and its length
+/// takes one or two bytes. Sets `slot` and `len` of the leading `entries` of that form and returns
+/// their number. Not inlined, because its variables would then not stay in registers.
 #[inline(never)]
-fn read_series_entries_fast_path(
+fn decode_page_series_table_fast_path(
     reader: &mut Reader<'_>,
     first_slot: u64,
     entries: &mut [PackedEntry],
@@ -282,7 +286,7 @@ impl<'a> Reader<'a> {
     #[inline(always)]
     pub(super) fn read_varint(&mut self) -> Result<u64, PageError> {
         let (value, len) =
-            varint::read(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
+            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
                 VarintError::Truncated => PageError::Format("length"),
                 VarintError::Overflow => PageError::Format("varint"),
             })?;

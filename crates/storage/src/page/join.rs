@@ -8,10 +8,9 @@ use model::seam::SeriesData;
 
 /// Decides between two samples of a series at one timestamp: the lower precedence wins.
 ///
-/// A slot's in-order rows win over its out-of-order rows. A sample is out of order only because the
-/// slot already had a newer one when it arrived, so an in-order sample at that timestamp was
-/// applied before it, whichever page was sealed first. Among out-of-order rows, the log index
-/// decides.
+/// An in-order sample wins over an out-of-order one, whichever was stored in a page first. It is
+/// the older write, because a sample is out of order only if its series already had a newer one
+/// when it arrived. Among out-of-order samples, the Raft log index decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Precedence {
     /// Whether the sample arrived out of order.
@@ -55,7 +54,7 @@ pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, 
         parts.windows(2).all(|pair| pair[0].1.timestamps.last() < pair[1].1.timestamps.first());
     if are_disjoint {
         for (_, part) in parts {
-            append_samples(part, 0, part.timestamps.len(), out);
+            copy_sample_range_to_series(part, 0, part.timestamps.len(), out);
         }
         return;
     }
@@ -72,12 +71,12 @@ pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, 
     order.dedup_by_key(|(timestamp, ..)| *timestamp);
     for run in order.chunk_by(|a, b| a.1 == b.1 && a.2 + 1 == b.2) {
         let (_, rank, row) = run[0];
-        append_samples(parts[rank as usize].1, row as usize, run.len(), out);
+        copy_sample_range_to_series(parts[rank as usize].1, row as usize, run.len(), out);
     }
 }
 
 /// Appends `len` samples of `part` to `out`, beginning at index `start`.
-fn append_samples(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
+fn copy_sample_range_to_series(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
     let old_len = out.timestamps.len();
     let end = start + len;
     out.timestamps.extend_from_slice(&part.timestamps[start..end]);

@@ -14,13 +14,13 @@ use super::{
 /// Samples of one series that compaction drops because they are deleted or past retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mask {
-    /// The slot of the series whose samples are dropped.
+    /// The slot (index within its target) of the series whose samples are dropped.
     pub slot: u32,
     /// The time range in which the series' samples are dropped.
     pub range: TimeRange,
 }
 
-/// An input page of a compaction.
+/// A storage page to compact, with the samples to drop from it.
 #[derive(Debug)]
 pub struct MergeInput<'a, B> {
     /// The opened page whose samples are compacted.
@@ -29,14 +29,15 @@ pub struct MergeInput<'a, B> {
     pub masks: &'a [Mask],
 }
 
-/// Compacts `inputs` into pages of about `target_rows` rows (at most [`MAX_ROWS`]) per series, and
-/// passes each to `emit`, ordered by time and then slot. Emits nothing if all samples are masked.
+/// Compacts the storage pages `inputs` into pages of about `target_rows` samples (at most
+/// [`MAX_ROWS`]) per series, and passes each to `emit`, ordered by time and then by series slot.
+/// Emits nothing if all samples are dropped.
 ///
-/// The new pages carry the range of the inputs' sequences and are out of order only if all inputs
-/// are. For the first value to keep winning, out-of-order pages must be compacted oldest sequence
-/// first: never omit an out-of-order page that is older than one of the inputs and overlaps it in
-/// time.
-pub fn compact_pages<B: AsRef<[u8]>>(
+/// The new pages carry the range of the inputs' sequence numbers and are out of order only if all
+/// inputs are. Of two values for one timestamp the first written wins, so out-of-order pages must
+/// be compacted oldest first: never omit an out-of-order page that is older than one of the inputs
+/// and overlaps it in time.
+pub fn compact_storage_pages<B: AsRef<[u8]>>(
     inputs: &[MergeInput<'_, B>],
     target_rows: usize,
     mut emit: impl FnMut(Vec<u8>, PageSummary),
@@ -48,7 +49,7 @@ pub fn compact_pages<B: AsRef<[u8]>>(
         return Ok(());
     };
     let meta = PageMeta { sequence, last_sequence, is_out_of_order: metas().all(|m| m.is_out_of_order) };
-    let series = read_and_merge_input_pages(inputs)?;
+    let series = merge_series_of_compaction_input_pages(inputs)?;
 
     let longest = series.values().map(|s| s.data.timestamps.len()).max().unwrap_or(0);
     let target_rows = target_rows.clamp(1, MAX_ROWS);
@@ -58,7 +59,7 @@ pub fn compact_pages<B: AsRef<[u8]>>(
     let mut after = i64::MIN;
     let mut builder = PageBuilder::new();
     loop {
-        let until = series.values().filter_map(|s| s.page_end_time(after, rows)).min().unwrap_or(i64::MAX);
+        let until = series.values().filter_map(|s| s.end_time_of_next_compacted_page(after, rows)).min().unwrap_or(i64::MAX);
         let mut slots = series
             .iter()
             .filter(|(_, s)| s.count_samples_until(after) != s.count_samples_until(until))
@@ -91,9 +92,9 @@ impl MergedSeries {
         self.data.timestamps.partition_point(|t| *t <= until)
     }
 
-    /// Returns the last timestamp of a page that begins after `after` and has at most `rows` rows
-    /// of this series, or `None` if all remaining rows fit.
-    fn page_end_time(&self, after: i64, rows: usize) -> Option<i64> {
+    /// Returns the last timestamp of a storage page that begins after `after` and holds at most
+    /// `rows` samples of this series, or `None` if all remaining samples fit.
+    fn end_time_of_next_compacted_page(&self, after: i64, rows: usize) -> Option<i64> {
         let timestamps = &self.data.timestamps[self.count_samples_until(after)..];
         (timestamps.len() > rows).then(|| timestamps[rows - 1])
     }
@@ -128,7 +129,7 @@ impl MergedSeries {
 }
 
 /// Reads all input pages of a compaction and merges the samples of each series, keyed by its slot.
-fn read_and_merge_input_pages<B: AsRef<[u8]>>(
+fn merge_series_of_compaction_input_pages<B: AsRef<[u8]>>(
     inputs: &[MergeInput<'_, B>],
 ) -> Result<BTreeMap<u32, MergedSeries>, PageError> {
     let mut locations: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
@@ -145,7 +146,7 @@ fn read_and_merge_input_pages<B: AsRef<[u8]>>(
         for (input, index) in locations {
             let MergeInput { page, masks } = &inputs[input];
             let scratch = &mut scratches[input];
-            for range in retained_time_ranges(masks, slot) {
+            for range in time_ranges_kept_by_compaction(masks, slot) {
                 let mut part = SeriesData::default();
                 page.read_series(index, range, scratch, &mut part)?;
                 parts.push((page.page_metadata().duplicate_sample_precedence(), part));
@@ -161,9 +162,9 @@ fn read_and_merge_input_pages<B: AsRef<[u8]>>(
     Ok(merged)
 }
 
-/// Returns the time ranges in which compaction keeps the samples of the series in `slot`: those
-/// that none of its `masks` (ranges to drop) covers.
-fn retained_time_ranges(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
+/// Returns the time ranges in which compaction keeps the samples of the series with the index
+/// `slot`: the complement of its deleted or expired ranges in `masks`.
+fn time_ranges_kept_by_compaction(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
     let mut ranges: Vec<TimeRange> = masks.iter().filter(|m| m.slot == slot).map(|m| m.range).collect();
     ranges.sort_by_key(|r| r.after);
 

@@ -31,9 +31,9 @@ mod read;
 mod tests;
 
 pub use build::{PageBuilder, PageSummary, SeriesInput};
-pub(crate) use excerpt::series_slot_bitmask;
+pub(crate) use excerpt::page_bitmask_for_series_slot;
 pub use join::{Precedence, merge_samples_by_precedence};
-pub use merge::{Mask, MergeInput, compact_pages};
+pub use merge::{Mask, MergeInput, compact_storage_pages};
 pub(crate) use read::SharedPage;
 pub use read::{PageReader, PageScratch, PageSeries};
 
@@ -92,8 +92,8 @@ pub enum PageError {
 /// The properties that apply to all samples of a storage page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageMeta {
-    /// The Raft log index at which the storage page was sealed (built from the head). For a
-    /// compacted page, the lowest one of its inputs.
+    /// The Raft log index at which the storage page was built from in-memory samples. For a page
+    /// made by compaction, the lowest such index of the pages that were merged.
     pub sequence: LogIndex,
     /// For a compacted page, the highest log index of its inputs. Otherwise equal to `sequence`.
     pub last_sequence: LogIndex,
@@ -108,7 +108,8 @@ impl PageMeta {
         Self { sequence, last_sequence: sequence, is_out_of_order: false }
     }
 
-    /// Returns the metadata for a page of out-of-order rows, sealed at `sequence`.
+    /// Returns the metadata for a storage page of out-of-order samples that is built at the Raft
+    /// log index `sequence`.
     pub fn for_out_of_order_samples(sequence: LogIndex) -> Self {
         Self { sequence, last_sequence: sequence, is_out_of_order: true }
     }

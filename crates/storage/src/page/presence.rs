@@ -1,5 +1,6 @@
-//! Encodes which timestamps of a shared timestamp column a series has samples at: as the runs of
-//! rows that it lacks or as one bit per row, whichever is shorter.
+//! The series of a storage page share lists of timestamps. This module encodes at which of a list's
+//! timestamps one series has samples: as runs of missing timestamps or as one bit per timestamp,
+//! whichever is shorter.
 //!
 //! ```text
 //! number of missing runs varint (at least 1) | for each: rows present before it varint, its length - 1 varint
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn assert_round_trip(column: &[i64], subset: &[i64]) -> Option<usize> {
+    fn assert_timestamp_subset_round_trips(column: &[i64], subset: &[i64]) -> Option<usize> {
         let mut bytes = Vec::new();
         if !encode_timestamp_subset(column, subset, &mut bytes) {
             return None;
@@ -134,12 +135,12 @@ mod tests {
     #[test]
     fn missing_row_runs_encode_compactly_and_non_subsets_are_rejected() {
         let column: Vec<i64> = (0..480).map(|i| i * 15).collect();
-        assert_eq!(assert_round_trip(&column, &column[100..]), Some(3));
-        assert_eq!(assert_round_trip(&column, &column[..300]), Some(5));
-        assert_eq!(assert_round_trip(&column, &column[300..]), None, "less than half");
-        assert_eq!(assert_round_trip(&column[..4], &[0, 16, 30]), None, "not a subset");
+        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[100..]), Some(3));
+        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[..300]), Some(5));
+        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[300..]), None, "less than half");
+        assert_eq!(assert_timestamp_subset_round_trips(&column[..4], &[0, 16, 30]), None, "not a subset");
         let odd: Vec<i64> = column.iter().copied().step_by(2).collect();
-        assert_eq!(assert_round_trip(&column, &odd), Some(61));
+        assert_eq!(assert_timestamp_subset_round_trips(&column, &odd), Some(61));
     }
 
     proptest! {
@@ -147,12 +148,12 @@ mod tests {
         fn any_subset_of_timestamps_round_trips(keep in prop::collection::vec(prop::bool::weighted(0.8), 1..300)) {
             let column: Vec<i64> = (0..).take(keep.len()).collect();
             let subset: Vec<i64> = column.iter().zip(&keep).filter(|(_, k)| **k).map(|(s, _)| *s).collect();
-            let written = assert_round_trip(&column, &subset).is_some();
+            let written = assert_timestamp_subset_round_trips(&column, &subset).is_some();
             prop_assert_eq!(written, !subset.is_empty() && subset.len() * 2 >= column.len());
         }
 
         #[test]
-        fn garbage_decodes_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..40), rows in 0usize..100) {
+        fn timestamp_subset_decoder_fails_or_returns_the_expected_row_count_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..40), rows in 0usize..100) {
             let column: Vec<i64> = (0..100).collect();
             let mut out = Vec::new();
             if decode_timestamp_subset(&mut Reader { bytes: &bytes, offset: 0 }, &column, rows, &mut out).is_ok() {

@@ -54,7 +54,7 @@ impl PageScratch {
         Self::default()
     }
 
-    /// Discards the decoded columns of the previous page.
+    /// Discards the timestamps that were decoded from the previous storage page.
     pub fn discard_decoded_columns(&mut self) {
         self.decoded = 0;
     }
@@ -110,8 +110,8 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     /// Returns the position in the page's series table of the series with `slot`, its index within
     /// its target.
     pub fn series_position_of_slot(&self, slot: u32) -> Option<usize> {
-        // Fast path: if the page holds all 64 adjacent series slots that it can cover, the slot
-        // number gives the series' position directly.
+        // Fast path: a storage page covers 64 consecutive series of a target. If all are present, a
+        // series' index in its target (`slot`) gives its position in the page directly.
         let guess = slot as usize % MAX_SERIES;
         if self.table.series.get(guess).is_some_and(|entry| entry.slot == slot) {
             return Some(guess);
@@ -125,8 +125,8 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     #[inline]
     pub(crate) fn prefetch_series(&self, slot: u32) {
         let series = &self.table.series;
-        // The partial copy of a page in the cache is small, so prefetching any of its series loads
-        // memory close to the wanted one.
+        // The cache may hold a copy of the page with only some of its series. Such a copy is small,
+        // so prefetching any of its series loads memory close to the wanted one.
         let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else { return };
         let entry = entry.unpack_entry();
         let column_start = self.table.columns.first().map_or(0, |column| column.start);
@@ -186,20 +186,20 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let series_error = |error| PageError::Series { slot: entry.slot, error };
         let old_len = out.timestamps.len();
         let column_bytes = match reader.read_encoded_sample_values(entry)? {
-            [SAME_AS, position] => self.encoded_values_of_referenced_series(usize::from(*position), entry)?,
+            [SAME_AS, position] => self.encoded_values_shared_with_earlier_series(usize::from(*position), entry)?,
             bytes => bytes,
         };
         out.values.truncate(old_len);
-        chunk::decode_rows(column_bytes, entry.rows, low..high, &mut out.values).map_err(series_error)?;
+        chunk::decode_float_column_range(column_bytes, entry.rows, low..high, &mut out.values).map_err(series_error)?;
         out.timestamps.extend_from_slice(&timestamps[low..high]);
 
         if entry.flags & HISTOGRAMS != 0 {
             let count = reader.read_bounded_len(entry.rows)?;
             positions.clear();
-            chunk::decode_timestamps(reader.read_length_prefixed()?, count, positions)
+            chunk::decode_timestamp_column(reader.read_length_prefixed()?, count, positions)
                 .map_err(series_error)?;
             let mut histograms = Vec::new();
-            chunk::decode_histograms(reader.read_length_prefixed()?, count, &mut histograms)
+            chunk::decode_histogram_column(reader.read_length_prefixed()?, count, &mut histograms)
                 .map_err(series_error)?;
             for (position, histogram) in positions.iter().zip(histograms) {
                 let row = usize::try_from(*position).ok().filter(|row| *row < entry.rows);
@@ -214,7 +214,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
         if entry.flags & STARTS != 0 {
             starts.clear();
-            chunk::decode_timestamps(reader.read_length_prefixed()?, entry.rows, starts)
+            chunk::decode_timestamp_column(reader.read_length_prefixed()?, entry.rows, starts)
                 .map_err(series_error)?;
             out.starts.resize(old_len, 0);
             out.starts.extend_from_slice(&starts[low..high]);
@@ -224,9 +224,9 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         Ok(high - low)
     }
 
-    /// Returns the encoded sample values of the page's earlier series at `index`, which the series
-    /// described by `entry` reuses.
-    fn encoded_values_of_referenced_series(
+    /// Returns the encoded sample values of the storage page's series at `index`. The later series
+    /// `entry` has identical values, and refers to these instead of storing its own.
+    fn encoded_values_shared_with_earlier_series(
         &self,
         index: usize,
         entry: &SeriesEntry,
@@ -272,7 +272,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         if !is_cached {
             timestamps.clear();
             scratch.first_column_bytes.clear();
-            chunk::decode_timestamps(bytes, entry.rows, timestamps)
+            chunk::decode_timestamp_column(bytes, entry.rows, timestamps)
                 .map_err(|error| PageError::Timestamps { column, error })?;
             if !timestamps.is_sorted_by(|a, b| a < b) {
                 return Err(PageError::Format("order of stamps"));
@@ -288,7 +288,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads the encoded values of a series at the current position.
+    /// Reads the encoded sample values of a series at the cursor's position in the storage page.
     pub(super) fn read_encoded_sample_values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
         if entry.flags & EXTRA_PARTS == 0 { Ok(self.take_remaining()) } else { self.read_length_prefixed() }
     }

@@ -18,8 +18,8 @@ enum Value {
 }
 
 type Series = BTreeMap<i64, (Value, i64)>;
-/// A test series whose samples each have the precedence that decides between samples at one
-/// timestamp.
+/// A test series in which each sample has a precedence, which decides the winner when pages have
+/// samples at the same timestamp.
 type Ranked = BTreeMap<i64, (Precedence, (Value, i64))>;
 
 fn histogram_with_sum(sum: u64) -> Arc<Histogram> {
@@ -31,7 +31,7 @@ fn histogram_with_sum(sum: u64) -> Arc<Histogram> {
     })
 }
 
-fn to_series_data(series: &Series) -> SeriesData {
+fn model_series_to_series_data(series: &Series) -> SeriesData {
     let mut data = SeriesData::default();
     for (row, (timestamp, (value, start))) in (0..).zip(series) {
         data.timestamps.push(*timestamp);
@@ -70,11 +70,11 @@ fn from_series_data(data: &SeriesData) -> Series {
 
 type Content = BTreeMap<u32, Series>;
 
-fn build_page(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
+fn encode_storage_page(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
     let mut builder = PageBuilder::new();
     builder.begin_page(meta);
     for (slot, series) in content {
-        let data = to_series_data(series);
+        let data = model_series_to_series_data(series);
         if data.timestamps.is_empty() {
             continue;
         }
@@ -97,7 +97,7 @@ fn build_page(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary
     Some((page, summary))
 }
 
-fn read_page(page: &[u8], range: TimeRange) -> Content {
+fn decode_storage_page_in_time_range(page: &[u8], range: TimeRange) -> Content {
     read_all_series_of_page(&PageReader::open(page).unwrap(), range)
 }
 
@@ -136,7 +136,7 @@ fn any_sample_value() -> impl Strategy<Value = Value> {
 }
 
 /// Generates series for a page that mostly share their timestamps, as those of one target do.
-fn any_page_content() -> impl Strategy<Value = Content> {
+fn arbitrary_series_for_storage_page() -> impl Strategy<Value = Content> {
     let floats = prop::bool::weighted(0.7);
     let slot_spec = (
         any::<u32>(),
@@ -186,11 +186,11 @@ fn adjacent_series_round_trip_in_pages_and_partial_page_copies() {
     };
     for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
         let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
-        let (page, _) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
-        assert_eq!(read_page(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
+        let (page, _) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
+        assert_eq!(decode_storage_page_in_time_range(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
         let wanted = 0x8000_0000_0010_0025;
         let excerpt = PageReader::open(&page).unwrap().copy_selected_series(wanted).unwrap();
-        content.retain(|slot, _| wanted & series_slot_bitmask(*slot) != 0);
+        content.retain(|slot, _| wanted & page_bitmask_for_series_slot(*slot) != 0);
         assert_eq!(
             read_all_series_of_page(&excerpt, TimeRange::ALL),
             filter_samples_by_time_range(&content, TimeRange::ALL)
@@ -201,11 +201,11 @@ fn adjacent_series_round_trip_in_pages_and_partial_page_copies() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn pages_round_trip(content in any_page_content(), range in any_time_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
+    fn storage_pages_round_trip(content in arbitrary_series_for_storage_page(), range in any_time_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
         let meta = PageMeta { is_out_of_order, ..PageMeta::for_in_order_samples(LogIndex(sequence)) };
-        if let Some((page, summary)) = build_page(meta, &content) {
-            prop_assert_eq!(read_page(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
-            prop_assert_eq!(read_page(&page, range), filter_samples_by_time_range(&content, range));
+        if let Some((page, summary)) = encode_storage_page(meta, &content) {
+            prop_assert_eq!(decode_storage_page_in_time_range(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
+            prop_assert_eq!(decode_storage_page_in_time_range(&page, range), filter_samples_by_time_range(&content, range));
             let reader = PageReader::open(&page).unwrap();
             prop_assert_eq!(reader.page_metadata(), meta);
             prop_assert_eq!(summary.samples, content.values().map(|s| s.len() as u64).sum::<u64>());
@@ -217,8 +217,8 @@ proptest! {
     }
 
     #[test]
-    fn partial_page_copy_has_the_requested_series_and_at_most_twice_as_many(
-        mut content in any_page_content(),
+    fn partial_storage_page_copy_has_the_requested_series_and_at_most_twice_as_many(
+        mut content in arbitrary_series_for_storage_page(),
         copies in prop::collection::vec((0u32..64, 0u32..64), 0..40),
         slots in (any::<u64>(), any::<u64>()).prop_map(|(a, b)| a & b),
     ) {
@@ -230,19 +230,19 @@ proptest! {
                 content.insert(to, content[&from].clone());
             }
         }
-        if let Some((page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
+        if let Some((page, _)) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let excerpt = PageReader::open(&page).unwrap().copy_selected_series(slots).unwrap();
-            let mut whole = read_page(&page, TimeRange::ALL);
+            let mut whole = decode_storage_page_in_time_range(&page, TimeRange::ALL);
             let found = read_all_series_of_page(&excerpt, TimeRange::ALL);
             prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
-            whole.retain(|slot, _| slots & series_slot_bitmask(*slot) != 0);
+            whole.retain(|slot, _| slots & page_bitmask_for_series_slot(*slot) != 0);
             prop_assert!(whole.keys().all(|slot| found.contains_key(slot)) && found.len() <= 2 * whole.len());
         }
     }
 
     #[test]
-    fn every_flipped_bit_is_detected(content in any_page_content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        if let Some((mut page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
+    fn every_flipped_bit_in_a_storage_page_is_detected(content in arbitrary_series_for_storage_page(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        if let Some((mut page, _)) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let at = at.index(page.len());
             page[at] ^= 1 << bit;
             prop_assert!(PageReader::open(&page).is_err());
@@ -250,11 +250,11 @@ proptest! {
     }
 
     #[test]
-    fn corruption_with_a_valid_checksum_never_panics(
-        content in any_page_content(),
+    fn reading_a_corrupt_storage_page_with_a_valid_checksum_never_panics(
+        content in arbitrary_series_for_storage_page(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        if let Some((mut page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
+        if let Some((mut page, _)) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let end = page.len() - format::CHECKSUM_LEN;
             for (at, byte) in changes {
                 page[at.index(end - 1) + 1] = byte;
@@ -275,13 +275,13 @@ proptest! {
     }
 
     #[test]
-    fn compaction_agrees_with_the_model(
-        contents in prop::collection::vec((any_page_content(), 0i64..60, any::<bool>()), 1..6),
+    fn storage_page_compaction_agrees_with_a_naive_merge(
+        contents in prop::collection::vec((arbitrary_series_for_storage_page(), 0i64..60, any::<bool>()), 1..6),
         masks in prop::collection::vec((any::<prop::sample::Index>(), 0u32..40, any_time_range()), 0..4),
         target in 1usize..60,
     ) {
-        // The input pages are shifted in time and may overlap. Each is sealed at a different log
-        // index.
+        // The input pages are shifted in time and may overlap. Each has a different log index,
+        // which ranks its samples against duplicates in other pages.
         let mut pages = Vec::new();
         let mut expected: BTreeMap<u32, Ranked> = BTreeMap::new();
         let masks: Vec<(usize, Mask)> =
@@ -292,7 +292,7 @@ proptest! {
                 .map(|(slot, series)| (slot, series.into_iter().map(|(t, v)| (t + offset, v)).collect()))
                 .collect();
             let meta = PageMeta { is_out_of_order, ..PageMeta::for_in_order_samples(LogIndex(100 - n as u64)) };
-            let Some((page, _)) = build_page(meta, &shifted) else { continue };
+            let Some((page, _)) = encode_storage_page(meta, &shifted) else { continue };
             let page_masks: Vec<Mask> = masks.iter().filter(|(at, _)| *at == n).map(|(_, m)| *m).collect();
             for (slot, series) in shifted {
                 let masked = |t: i64| page_masks.iter().any(|m| m.slot == slot && m.range.contains(t));
@@ -311,13 +311,13 @@ proptest! {
             readers.iter().zip(&pages).map(|(page, (_, masks))| MergeInput { page, masks }).collect();
         let mut found: BTreeMap<u32, Series> = BTreeMap::new();
         let mut samples = 0;
-        compact_pages(&inputs, target, |page, summary| {
+        compact_storage_pages(&inputs, target, |page, summary| {
             let reader = PageReader::open(&page).unwrap();
             assert_eq!(reader.page_metadata().is_out_of_order, readers.iter().all(|r| r.page_metadata().is_out_of_order));
             assert_eq!(Some(reader.page_metadata().sequence), readers.iter().map(|r| r.page_metadata().sequence).min());
             assert_eq!(Some(reader.page_metadata().last_sequence), readers.iter().map(|r| r.page_metadata().sequence).max());
             samples += summary.samples;
-            for (slot, series) in read_page(&page, TimeRange::ALL) {
+            for (slot, series) in decode_storage_page_in_time_range(&page, TimeRange::ALL) {
                 assert!(series.len() <= target);
                 let earlier = found.entry(slot).or_default();
                 assert!(earlier.keys().last() < series.keys().next() || series.is_empty(), "pages are in order");
@@ -370,7 +370,7 @@ fn series_in_one_page_share_a_timestamp_column() {
 }
 
 #[test]
-fn equal_values_are_stored_once() {
+fn series_with_equal_values_store_them_once_per_page() {
     let timestamps: Vec<i64> = (0..100).collect();
     let values: Vec<f64> = (0..100).map(|i| f64::from(i * i % 17)).collect();
     let mut builder = PageBuilder::new();
@@ -378,8 +378,8 @@ fn equal_values_are_stored_once() {
     for copies in [1, 3] {
         builder.begin_page(PageMeta::for_in_order_samples(LogIndex(1)));
         for slot in 0..copies {
-            // The second pair of series lacks rows in the middle, so it has different timestamps
-            // from the other pairs, but its two series again have equal values.
+            // Each iteration adds two series with equal values. Those of the second iteration have
+            // a gap in the middle, so their timestamps differ from those of the other series.
             let gap = if slot == 1 { 30..40 } else { 0..0 };
             let rows = || (0..100).filter(|row| !gap.contains(row));
             let timestamps: Vec<i64> = rows().map(|row| timestamps[row]).collect();
@@ -404,7 +404,7 @@ fn equal_values_are_stored_once() {
 
         let mut page = Vec::new();
         builder.finish_page(&mut page).unwrap();
-        let content = read_page(&page, TimeRange::ALL);
+        let content = decode_storage_page_in_time_range(&page, TimeRange::ALL);
         for slot in 0..copies {
             assert_eq!(content[&(2 * slot)], content[&(2 * slot + 1)]);
             assert_eq!(content[&(2 * slot)].len(), if slot == 1 { 90 } else { 100 });
@@ -416,7 +416,7 @@ fn equal_values_are_stored_once() {
 }
 
 #[test]
-fn invalid_series_input_is_rejected() {
+fn page_builder_rejects_invalid_series() {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::for_out_of_order_samples(LogIndex(1)));
     assert_eq!(builder.finish_page(&mut Vec::new()), Err(PageError::Format("number of series")));
@@ -440,31 +440,31 @@ fn invalid_series_input_is_rejected() {
     assert_eq!(builder.len(), 1);
 }
 
-fn assert_column_example_round_trips(name: &str, expected: &[f64]) {
-    let bytes = example::example_bytes(name);
+fn assert_documented_float_encoding_example_round_trips(name: &str, expected: &[f64]) {
+    let bytes = example::read_example_bytes_from_format_doc(name);
     let mut values = Vec::new();
-    chunk::decode_values(&bytes, expected.len(), &mut values).unwrap_or_else(|e| panic!("{name}: {e}"));
+    chunk::decode_float_column(&bytes, expected.len(), &mut values).unwrap_or_else(|e| panic!("{name}: {e}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&values), bits(expected), "{name}");
     let mut encoded = Vec::new();
-    chunk::Encoder::new().encode_values(expected, &mut encoded);
+    chunk::Encoder::new().encode_float_column(expected, &mut encoded);
     assert_eq!(encoded, bytes, "{name} matches the encoder's output");
 }
 
 #[test]
 fn column_examples_in_format_documentation_decode() {
-    assert_column_example_round_trips("constant", &[1.0; 4]);
-    assert_column_example_round_trips("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
-    assert_column_example_round_trips("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
+    assert_documented_float_encoding_example_round_trips("constant", &[1.0; 4]);
+    assert_documented_float_encoding_example_round_trips("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
+    assert_documented_float_encoding_example_round_trips("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
     let patched: Vec<f64> = (0..34).map(|row| if row == 7 { 1000.0 } else { f64::from(row % 2) }).collect();
-    assert_column_example_round_trips("patches", &patched);
+    assert_documented_float_encoding_example_round_trips("patches", &patched);
 
     let mut timestamps = Vec::new();
-    chunk::decode_timestamps(&example::example_bytes("stamps"), 4, &mut timestamps).unwrap();
+    chunk::decode_timestamp_column(&example::read_example_bytes_from_format_doc("stamps"), 4, &mut timestamps).unwrap();
     assert_eq!(timestamps, [1_700_000_000_000, 1_700_000_015_000, 1_700_000_030_000, 1_700_000_045_001]);
 
     let mut histograms = Vec::new();
-    chunk::decode_histograms(&example::example_bytes("histograms"), 2, &mut histograms).unwrap();
+    chunk::decode_histogram_column(&example::read_example_bytes_from_format_doc("histograms"), 2, &mut histograms).unwrap();
     let first = Histogram {
         integer: true,
         schema: 3,
@@ -484,7 +484,7 @@ fn column_examples_in_format_documentation_decode() {
 
 #[test]
 fn page_example_in_format_documentation_decodes() {
-    let bytes = example::example_bytes("page");
+    let bytes = example::read_example_bytes_from_format_doc("page");
     let reader = PageReader::open(&bytes).unwrap();
     assert_eq!(reader.page_metadata(), PageMeta::for_in_order_samples(LogIndex(42)));
 
@@ -499,5 +499,5 @@ fn page_example_in_format_documentation_decodes() {
         (9, floats(&[(1, 7.0), (2, 7.0), (3, 8.0)])),
         (10, ramp),
     ]);
-    assert_eq!(read_page(&bytes, TimeRange::ALL), expected);
+    assert_eq!(decode_storage_page_in_time_range(&bytes, TimeRange::ALL), expected);
 }

@@ -58,17 +58,17 @@ pub(super) struct IndexCacheKeys(Mutex<HashMap<i64, u128>>);
 impl Shard {
     /// Returns the indexes of `day` in which a tenant has series.
     pub(super) fn label_indexes_of_day(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
-        // Read the index of the day's pages before that of its file. A new file is published before
-        // the page index is deleted, so this order misses no series.
+        // Read the day's label index in the database before the one in its day file. A new day file
+        // is published before the index in the database is deleted, so this order misses no series.
         let page_index =
-            self.label_index_of_day_pages(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
+            self.cached_day_label_index_from_database(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
         let file_index = self.days.get(day).file.map(|file| DayIndex::from_file(file, tenant)).transpose()?;
         Ok(page_index.into_iter().chain(file_index.flatten()).collect())
     }
 
     /// Returns the index of a day's pages for a tenant, or `None` if the tenant has no series in
     /// it.
-    pub(super) fn label_index_of_day_pages(
+    pub(super) fn cached_day_label_index_from_database(
         &self,
         day: i64,
         tenant: u32,
@@ -80,7 +80,7 @@ impl Shard {
         let owner = *self.index_cache_keys.0.lock().entry(day).or_insert_with(|| cache.new_owner_id());
         let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
             let (index, bytes) =
-                self.read_label_index_of_day_pages(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
+                self.read_day_label_index_from_database(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
             Ok((index.map(Arc::new), bytes.unwrap_or(0)))
         })?;
         Ok(Option::clone(&cached))
@@ -98,7 +98,7 @@ impl Shard {
         self.files.cache.evict_cached_day_files_and_indexes(&owners);
     }
 
-    fn read_label_index_of_day_pages(
+    fn read_day_label_index_from_database(
         &self,
         day: i64,
         tenant: u32,

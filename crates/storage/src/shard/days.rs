@@ -14,9 +14,9 @@ use parking_lot::{Mutex, RwLock};
 use super::{Shard, keys};
 use crate::StorageError;
 use crate::codec::{DecodeError, encode_checksummed_record, put_varint};
-use crate::day_file::{DayFile, FileRecord, ShardFiles, format_date};
-use crate::head::day_of;
-use crate::kv::{Family, Kv, prefix_end};
+use crate::day_file::{DayFile, FileRecord, ShardFiles, format_day_as_date};
+use crate::head::day_number_of_timestamp;
+use crate::kv::{Family, Kv, key_prefix_exclusive_upper_bound};
 
 const LOCATIONS_VERSION: u8 = 1;
 
@@ -58,8 +58,8 @@ pub(crate) struct Days {
 /// has seen.
 #[derive(Debug, Default)]
 struct LastChanges {
-    /// The log index of the last change that is assumed for days not in `days`: the index at which
-    /// the state was loaded, when any day may have changed.
+    /// The Raft log index that counts as the last change of every day not in `days`. It is the
+    /// index at which the shard was loaded, since earlier changes are unknown.
     baseline: u64,
     days: BTreeMap<i64, u64>,
 }
@@ -72,7 +72,7 @@ impl Days {
         for family in [Family::Pages, Family::Index] {
             let mut cursor = kv.open_cursor(family);
             cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_key(key)) {
+            while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key)) {
                 let prefix = keys::shard_day_key_prefix(day, shard);
                 cursor.seek(&prefix);
                 if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
@@ -90,7 +90,7 @@ impl Days {
                         if let Some(record) = kv.get(Family::Index, &keys::day_file_key(day, shard))? {
                             let corrupt = |e: DecodeError| {
                                 files.report_corruption(
-                                    &format!("record of the day file of {}", format_date(day)),
+                                    &format!("record of the day file of {}", format_day_as_date(day)),
                                     e.to_string(),
                                 )
                             };
@@ -143,8 +143,8 @@ impl Days {
         }
     }
 
-    /// Removes the replaced files that no reader holds any more. Returns their hashes, and the
-    /// names of the replaced files that are still held.
+    /// Stops tracking the replaced day files that no reader holds any more. Returns their hashes,
+    /// and the names of the replaced day files that are still held.
     pub(super) fn take_unreferenced_day_files(&self) -> (Vec<u128>, Vec<String>) {
         let mut replaced = self.replaced.lock();
         let released = replaced
@@ -173,8 +173,8 @@ impl Days {
     pub(super) fn record_sample_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
         let mut changed = self.last_changes.lock();
         let stored: Vec<i64> = self.stored.read().keys().copied().collect();
-        // Days without stored data are covered too: their samples in memory already put them in
-        // `changed.days`.
+        // Days that have samples only in memory are included too, because writing those samples has
+        // already added them to `changed.days`.
         let days: Vec<i64> =
             changed.days.keys().copied().chain(stored).filter(|day| is_affected(*day)).collect();
         changed.days.extend(days.into_iter().map(|day| (day, index)));
@@ -187,8 +187,8 @@ impl Days {
         changed.days.get(&day).copied().unwrap_or(0).max(changed.baseline)
     }
 
-    /// Records that pages are being added to `days`. Returns those of them whose pages already have
-    /// an index.
+    /// Records that storage pages are being added to `days`. Returns those of the days that already
+    /// have a label index of their pages.
     pub(super) fn record_pages_added_to_days(&self, days: &BTreeSet<i64>) -> Vec<i64> {
         let mut stored = self.stored.write();
         let mut indexed = Vec::new();
@@ -271,7 +271,7 @@ impl Shard {
                 source
                     .out_of_order
                     .iter()
-                    .flat_map(|late| late.samples().iter().map(|s| day_of(s.timestamp))),
+                    .flat_map(|late| late.samples().iter().map(|s| day_number_of_timestamp(s.timestamp))),
             );
         }
         days
@@ -321,29 +321,29 @@ impl Shard {
     }
 
     fn disk_bytes_with_prefix(&self, family: Family, prefix: &[u8]) -> u64 {
-        let until = prefix_end(prefix).unwrap_or_else(|| vec![0xff; 10]);
+        let until = key_prefix_exclusive_upper_bound(prefix).unwrap_or_else(|| vec![0xff; 10]);
         self.kv.disk_bytes_in_range(family, prefix, &until)
     }
 
     /// Returns the days with pages and the day files that overlap `range`, both ascending.
     pub(super) fn days_with_pages_and_day_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
         let stored = self.days.stored.read();
-        let with_pages = overlapping_days(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
-        (with_pages.collect(), overlapping_days(&stored, range).filter_map(|(_, d)| d.file.clone()).collect())
+        let with_pages = stored_days_overlapping_range(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
+        (with_pages.collect(), stored_days_overlapping_range(&stored, range).filter_map(|(_, d)| d.file.clone()).collect())
     }
 
     /// Returns the days that overlap `range` and have a label index on disk, ascending.
     pub(super) fn indexed_days(&self, range: TimeRange) -> Vec<i64> {
         let stored = self.days.stored.read();
-        overlapping_days(&stored, range)
+        stored_days_overlapping_range(&stored, range)
             .filter(|(_, d)| d.has_page_index || d.file.is_some())
             .map(|(day, _)| day)
             .collect()
     }
 }
 
-fn overlapping_days(stored: &BTreeMap<i64, Day>, range: TimeRange) -> impl Iterator<Item = (i64, &Day)> {
-    let first = day_of(range.after.saturating_add(1));
-    let last = day_of(range.until).max(first);
+fn stored_days_overlapping_range(stored: &BTreeMap<i64, Day>, range: TimeRange) -> impl Iterator<Item = (i64, &Day)> {
+    let first = day_number_of_timestamp(range.after.saturating_add(1));
+    let last = day_number_of_timestamp(range.until).max(first);
     stored.range(first..=last).map(|(day, day_state)| (*day, day_state))
 }

@@ -1,10 +1,10 @@
 //! Measures and finally deletes expired samples: those that are still stored, but hidden because
 //! they are older than their retention floor (the oldest time that is retained).
 //!
-//! Each replica removes expired samples from its disk on its own schedule, so lowering a floor
-//! would reveal different samples on each. The leader therefore deletes them first. It may already
-//! have removed their series and so cannot list them: its entry is a deletion without refs, and
-//! each replica finds the expired series that it still has.
+//! Each replica removes expired samples from its disk on its own schedule, so extending the
+//! retention would reveal different samples on each. The leader therefore first proposes a log
+//! entry that deletes them. The leader may already have removed the expired series itself, so the
+//! entry lists no series, and each replica finds the expired series that it still has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use roaring::RoaringBitmap;
 
 use super::Shard;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayReader, format_date};
-use crate::head::day_of;
+use crate::day_file::{DayFile, DayReader, format_day_as_date};
+use crate::head::day_number_of_timestamp;
 use crate::index::{IndexError, SeriesIndex};
 use crate::retention::SeriesFloors;
 
@@ -52,7 +52,7 @@ impl Shard {
                     return Ok(index.all_series().into_owned());
                 }
                 floors
-                    .expired_series(&tenant, index, day_of(until))
+                    .expired_series(&tenant, index, day_number_of_timestamp(until))
                     .map_err(|error| self.report_corrupt_index(&error))
             };
 
@@ -73,7 +73,7 @@ impl Shard {
                     // A corrupt index is only logged: the day is unreadable until it is repaired,
                     // and stopping the replica would prevent the repair.
                     Err(error @ StorageError::Corrupt { .. }) => {
-                        tracing::error!(shard = %self.id, day = format_date(*day), %error, "failed to find expired series");
+                        tracing::error!(shard = %self.id, day = format_day_as_date(*day), %error, "failed to find expired series");
                     }
                     result => result?,
                 }
@@ -97,11 +97,11 @@ impl Shard {
         if let Some(file) = self.days.get(day).file {
             in_pages = in_pages.saturating_sub(file.record.id.size);
             bytes += DayReader::new(&file)?
-                .estimate_series_disk_bytes(&expired_series_in_file(&file, &tenants, floors)?)?;
+                .estimate_series_disk_bytes(&expired_series_in_day_file(&file, &tenants, floors)?)?;
         }
 
-        // A storage page holds several series of a target, so the estimate assumes that each series
-        // in memory takes an equal share of the pages' bytes.
+        // The size of a single series is unknown, because a storage page holds several. Estimate it
+        // by giving each series in memory an equal share of the pages' bytes.
         let mut expired = 0;
         let mut total = 0;
         for tenant in tenants.iter().filter(|_| in_pages > 0) {
@@ -123,14 +123,14 @@ impl Shard {
 
 /// Returns the ordinals of the expired series in a day file. `tenants` are the shard's tenants,
 /// indexed by number.
-pub(super) fn expired_series_in_file(
+pub(super) fn expired_series_in_day_file(
     file: &DayFile,
     tenants: &[TenantId],
     floors: &SeriesFloors,
 ) -> Result<RoaringBitmap, StorageError> {
     let mut expired = RoaringBitmap::new();
     for (number, tenant) in (0..).zip(tenants) {
-        if file.day < day_of(floors.highest_retention_floor(tenant))
+        if file.day < day_number_of_timestamp(floors.highest_retention_floor(tenant))
             && let Some(loaded) = file.load_index(number)?
         {
             expired |= floors

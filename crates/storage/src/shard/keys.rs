@@ -30,7 +30,7 @@ pub(crate) enum StateKind {
     Metadata = 4,
     /// The tombstone of a deletion. One record per deletion, keyed by its log index.
     Tombstone = 5,
-    /// One record per exemplar, keyed by tenant and number.
+    /// An exemplar. One database record per exemplar, keyed by tenant and number.
     Exemplar = 6,
     /// The fences that reject scrapes by former owners of scrape targets, for all buckets into
     /// which the targets are divided. One record per shard.
@@ -85,7 +85,7 @@ pub(crate) fn shard_day_key_prefix(day: i64, shard: ShardId) -> Vec<u8> {
 }
 
 /// Returns the key prefix of one day's storage pages of a source (the series of one target).
-pub(crate) fn source_page_key_prefix(day: i64, shard: ShardId, source: u32) -> Vec<u8> {
+pub(crate) fn page_key_prefix_for_target(day: i64, shard: ShardId, source: u32) -> Vec<u8> {
     let mut key = shard_day_key_prefix(day, shard);
     key.extend_from_slice(&source.to_be_bytes());
     key
@@ -93,16 +93,16 @@ pub(crate) fn source_page_key_prefix(day: i64, shard: ShardId, source: u32) -> V
 
 /// Returns the key prefix of one day's storage pages of a group of adjacent series (slots) within a
 /// source (the series of one target).
-pub(crate) fn slot_group_page_key_prefix(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
-    let mut key = source_page_key_prefix(day, shard, source);
+pub(crate) fn page_key_prefix_for_series_group(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
+    let mut key = page_key_prefix_for_target(day, shard, source);
     key.extend_from_slice(&group.to_be_bytes());
     key
 }
 
 /// Returns the key at which to seek for the in-order or out-of-order storage pages that begin at
 /// `min_time` or later. `group` is the key prefix of a group of series, from
-/// [`slot_group_page_key_prefix`].
-pub(crate) fn page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
+/// [`page_key_prefix_for_series_group`].
+pub(crate) fn storage_page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
     [group, &[u8::from(is_out_of_order)], &sortable_time_bytes(min_time)].concat()
 }
 
@@ -124,7 +124,7 @@ const PAGE_KEY_LEN: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
 
 impl PageKey {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut key = slot_group_page_key_prefix(self.day, ShardId(self.shard), self.source, self.group);
+        let mut key = page_key_prefix_for_series_group(self.day, ShardId(self.shard), self.source, self.group);
         key.push(u8::from(self.is_out_of_order));
         key.extend_from_slice(&sortable_time_bytes(self.min_time));
         key.extend_from_slice(&sortable_time_bytes(self.max_time));
@@ -163,7 +163,8 @@ impl PageKey {
     }
 }
 
-/// The kind of a state record, with the ids that a salvage needs.
+/// The kind of a database record of a shard's state, with the ids that are needed to salvage data
+/// from a corrupt database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StateRecordKind {
     Mark,
@@ -216,7 +217,7 @@ pub(crate) fn classify_shard_state_key(key: &[u8]) -> (String, StateRecordKind) 
 }
 
 /// Returns the day at the start of a page or index key.
-pub(crate) fn day_of_key(key: &[u8]) -> Option<i64> {
+pub(crate) fn day_of_database_key(key: &[u8]) -> Option<i64> {
     let bytes: [u8; 4] = key.get(1..5)?.try_into().ok()?;
     Some(i64::from((u32::from_be_bytes(bytes) ^ 1 << 31) as i32))
 }
@@ -237,7 +238,7 @@ pub(crate) fn day_file_key(day: i64, shard: ShardId) -> Vec<u8> {
 
 /// Returns the shard and day of a key built by [`day_file_key`], or `None` for any other key.
 pub(crate) fn parse_day_file_key(key: &[u8]) -> Option<(ShardId, i64)> {
-    let day = day_of_key(key)?;
+    let day = day_of_database_key(key)?;
     let shard = ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?));
     (key == day_file_key(day, shard)).then_some((shard, day))
 }
@@ -270,7 +271,7 @@ mod tests {
         assert!(encoded.is_sorted());
         for (key, bytes) in keys.iter().zip(&encoded) {
             assert_eq!(PageKey::decode(bytes), Some(*key));
-            assert_eq!(day_of_key(bytes), Some(key.day));
+            assert_eq!(day_of_database_key(bytes), Some(key.day));
         }
     }
 }

@@ -12,7 +12,7 @@ use super::keys::{self, StateKind};
 use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, decode_checksummed_record};
-use crate::entry::{decode_histogram, decode_values, read_target_bucket_number};
+use crate::entry::{decode_histogram, decode_values, read_scrape_target_bucket_number};
 use crate::head::exemplars::{ExemplarBudget, NumberedExemplar};
 use crate::head::series::SeriesTable;
 use crate::head::source::{NO_SERIES, Slot, Source};
@@ -52,7 +52,7 @@ fn decode_applied_index_record(body: &[u8], head: &mut Head) -> Result<Mark, Dec
     Ok(mark)
 }
 
-fn decode_source_record(body: &[u8]) -> Result<Source, DecodeError> {
+fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     let mut reader = Reader::new(body);
     let tenant = reader.read_varint32("tenant")?;
     let mut source = Source::new(tenant, reader.read_u128()?);
@@ -163,12 +163,12 @@ fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
 }
 
 /// Returns the source id in a series record, or `None` if the record is corrupt.
-pub(crate) fn source_id_of_series_record(record: &[u8]) -> Option<u32> {
+pub(crate) fn scrape_source_id_of_series_record(record: &[u8]) -> Option<u32> {
     decode_series_record(decode_checksummed_record(STATE_VERSION, record).ok()?).ok().map(|s| s.source)
 }
 
-/// The length of a legacy exemplar key, which ends in a four-byte ring position instead of the
-/// exemplar's number.
+/// The length of an exemplar's database key in the format of earlier versions, which ends in a
+/// four-byte ring buffer position instead of the exemplar's sequence number.
 const LEGACY_EXEMPLAR_KEY_LEN: usize = 13;
 
 fn decode_exemplar_record(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
@@ -225,7 +225,7 @@ pub(crate) fn load_head(
         |key, value| {
             let id = u32_id_from_record_key(key)
                 .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
-            let source = decode_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
+            let source = decode_scrape_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
             if source.tenant as usize >= head.tenants.len() {
                 return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
             }
@@ -250,8 +250,9 @@ pub(crate) fn load_head(
             if head.is_implausible_series_ref(series_ref) {
                 return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
             }
-            // The closures `open` and `corrupt_error` allocate, so for the many series records they are
-            // called only after decoding has failed.
+            // Series records are numerous, so decode them directly. The closures `open` and
+            // `corrupt_error` allocate, and are called only to build the error after decoding has
+            // failed.
             let record = decode_checksummed_record(STATE_VERSION, value)
                 .and_then(decode_series_record)
                 .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
@@ -408,7 +409,7 @@ fn read_series_retention_floors(body: &[u8], head: &mut Head) -> Result<(), Deco
 fn read_scrape_ownership_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.read_count(3)? {
-        let buckets = vec![read_target_bucket_number(&mut reader)?];
+        let buckets = vec![read_scrape_target_bucket_number(&mut reader)?];
         head.fences.add_scrape_fence(&Fence {
             buckets,
             epoch: reader.read_varint()?,
@@ -457,7 +458,7 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
                 slot.target = 0;
                 continue;
             }
-            if !head.targets.restore_series_slot_owner(slot.target, id) {
+            if !head.targets.restore_target_ownership_of_series(slot.target, id) {
                 return Err(StorageError::corrupt(
                     format!("{record_name} of shard {shard}"),
                     format!("a slot of source {id} refers to target {}, which does not exist", slot.target),
@@ -465,7 +466,7 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
             }
         }
     }
-    head.targets.finish_loading();
+    head.targets.free_unused_target_numbers_after_load();
     Ok(())
 }
 

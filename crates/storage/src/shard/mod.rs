@@ -53,47 +53,51 @@ use write::planner::Planner;
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
 pub(crate) use keys::{PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
-pub(crate) use load::source_id_of_series_record;
+pub(crate) use load::scrape_source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;
-pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records, stored_replica_id};
+pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records_with_snapshot, stored_replica_id};
 
-/// The log entry that the leader proposes for a set of batches, and the result of planning each.
+/// The Raft log entry that a shard's leader has built for a set of write batches, and the outcome
+/// for each batch.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The encoded log entry, which is empty when nothing needs to be proposed.
+    /// The encoded Raft log entry, or empty if no write batch has anything to commit.
     pub entry: Vec<u8>,
-    /// The result of planning each batch, in order.
+    /// For each write batch, in order: whether it is in the log entry, has nothing to commit, or is
+    /// rejected.
     pub verdicts: Vec<PlannedBatch>,
 }
 
-/// The result of planning one batch of a [`Plan`].
+/// What became of one write batch when the shard's leader built a log entry ([`Plan`]).
 #[derive(Debug)]
 pub enum PlannedBatch {
-    /// The batch is part of the log entry. Its report will be at this position in the result of
-    /// [`Shard::apply_entry`].
+    /// The write batch is part of the log entry. Its write report will be at this index in the
+    /// result of [`Shard::apply_entry`].
     InEntry(usize),
     /// The batch needs no log entry, because each of its samples is already stored or was rejected.
     NothingToCommit(ShardReport),
-    /// The batch is rejected as a whole.
+    /// The shard's leader rejected the entire write batch with this error.
     Rejected(model::seam::ShardWriteError),
 }
 
 /// The amount of unflushed data in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlushStats {
-    /// The approximate memory in bytes that a flush frees: sealed pages, out-of-order samples, and
-    /// evicted series that need a flush before they can leave memory.
+    /// The approximate memory in bytes that flushing the shard frees: completed storage pages,
+    /// out-of-order samples, and inactive series that can leave memory only once they are on disk.
     pub sealed_bytes: u64,
     /// The number of log entries applied since the last flush.
     pub entries: u64,
     /// The total size in bytes of the log entries applied since the last flush.
     pub entry_bytes: u64,
-    /// The number of active series. A flush writes the open rows of each one that received samples.
+    /// The number of active series. A flush writes the in-memory samples of each one that has
+    /// received new samples.
     pub series: u64,
-    /// Whether the shard should be flushed soon: a past day's file cannot be written until then, or
-    /// new out-of-order samples will soon be blocked.
+    /// Whether the shard should be flushed soon, either because a completed day cannot be written
+    /// to its day file before the flush, or because the buffer for out-of-order samples is filling
+    /// up.
     pub is_urgent: bool,
 }
 
@@ -113,7 +117,8 @@ pub struct MaintenanceProgress {
 pub struct CleanupStats {
     /// The number of pages and day files that were rewritten without the deleted samples.
     pub pages: u64,
-    /// Bytes saved by the rewrites, before the database compacts its files.
+    /// The bytes saved by rewriting pages and day files without the deleted samples, measured
+    /// before the database compacts its files.
     pub freed_bytes: u64,
     /// The number of tombstones dropped because none of their samples remain.
     pub deletions: u64,
@@ -140,22 +145,24 @@ pub struct Shard {
     days: Days,
     index_cache_keys: IndexCacheKeys,
     files: Arc<ShardFiles>,
-    /// Days whose database files may still hold deleted samples because a compaction failed.
+    /// The days for which the database's compaction failed after a deletion, so that its files may
+    /// still contain the deleted samples.
     uncompacted_days: Mutex<BTreeSet<i64>>,
     /// A lock that is held during a flush, so that no series is removed from memory meanwhile.
     flush_lock: Mutex<()>,
     /// A lock that is held for reading while queries select series, and for writing while series
     /// are removed from memory and their ids are freed for reuse.
     selection_lock: RwLock<()>,
-    /// The buffers for sealing (encoding) closed in-memory sample tiles into storage pages. Their
-    /// lock is held during that work.
+    /// Scratch buffers for encoding full blocks of in-memory samples (tiles) into storage pages.
+    /// The mutex is held during that encoding.
     sealing: Mutex<TileScratch>,
     /// The thread that encodes closed tiles (in-memory sample blocks) into storage pages, so that
     /// the write that closes them does not have to wait.
     sealer: OnceLock<Thread>,
     /// The state of background maintenance between steps. Locked while a step runs.
     maintenance: Mutex<compact::merge::MaintenanceState>,
-    /// Pages flushed since the last maintenance step.
+    /// The keys of the storage pages that were flushed since background maintenance of the shard
+    /// last ran.
     newly_flushed_pages: Mutex<Vec<PageKey>>,
     durable: Mutex<(u64, Vec<u8>)>,
 }
@@ -165,15 +172,15 @@ pub struct Shard {
 struct State {
     head: crate::head::Head,
     mark: Mark,
-    /// The time spans of the stored pages. Replaced together with the state, so a running read
-    /// keeps the spans of the pages that it started with.
+    /// The time ranges that the shard's storage pages cover. Installing a snapshot replaces them
+    /// together with the rest of the state, while a running read keeps those that it started with.
     spans: Arc<Spans>,
     /// The number and total size in bytes of the log entries applied since the last flush began.
     entries: u64,
     entry_bytes: u64,
     apply_scratch: ApplyScratch,
-    /// The ids of the series that the last flush stored as evicted before a log entry had finalized
-    /// their eviction.
+    /// The ids of the series that the last flush wrote to disk as evicted from memory, although the
+    /// log entry that finalizes their eviction had not been applied yet.
     unfinalized_evictions: Vec<u32>,
     /// The first error from applying an entry. Once it is set, no further entries are applied.
     apply_error: Option<String>,
@@ -189,15 +196,16 @@ const BLOCKED_READ_RETRY_DELAY: std::time::Duration = std::time::Duration::from_
 
 /// The number of series that long operations process before they release the shard's lock.
 const SERIES_PER_LOCK: usize = 2048;
-/// The minimum number of samples that applying a log entry encodes from closed tiles (in-memory
-/// sample blocks) into storage pages, when that is not left to the background thread.
+/// When applying a log entry itself encodes full blocks of in-memory samples (tiles) into storage
+/// pages, instead of leaving that to the background thread, it encodes at least this many samples.
 const INLINE_SEAL_SAMPLES: usize = 1 << 18;
 /// The approximate memory of one series, in bytes.
 const SERIES_BYTES: u64 = 1 << 10;
 /// The number of recent entries whose state hashes are kept for comparing replicas.
 const MAX_RECENT_HASHES: usize = 1024;
 
-/// A flush whose batch is not durable yet. [`PendingFlush::finish`] completes it.
+/// A shard flush whose changes are written to the database but not durable yet.
+/// [`PendingFlush::finish`] completes it.
 pub(crate) struct PendingFlush<'a> {
     _guard: parking_lot::MutexGuard<'a, ()>,
     shard: &'a Shard,
@@ -233,7 +241,7 @@ impl Shard {
         let has_tombstone = |day: &i64| {
             head.tombstones
                 .iter()
-                .any(|t| read::selection::ranges_overlap(t.range, read::selection::day_range(*day)))
+                .any(|t| read::selection::ranges_overlap(t.range, read::selection::time_range_of_day(*day)))
         };
         let uncompacted: BTreeSet<i64> = days.stored.read().keys().copied().filter(has_tombstone).collect();
         let durable = (mark.index, mark.bytes.clone());
@@ -270,10 +278,10 @@ impl Shard {
         self.id
     }
 
-    /// Discards planned entries that were not applied, and issues series refs under `incarnation`
-    /// from now on. The incarnation must be non-zero and new for this shard; the Raft term
-    /// qualifies. The leader calls this once per term, after the term's first entry is applied and
-    /// before it plans the first entry.
+    /// Prepares the shard for a new Raft leader term: discards the log entries that were built but
+    /// not applied, and issues series refs under `incarnation` from now on. The incarnation must be
+    /// non-zero and new for this shard; the Raft term qualifies. The leader calls this once per
+    /// term, after the term's first entry is applied and before it builds an entry for any write.
     pub fn begin_term(&self, incarnation: u64) {
         self.planner.lock().reset_for_new_leader_term(incarnation);
     }
@@ -309,15 +317,15 @@ impl Shard {
         self.planner.lock().pairs.ha_pair_statuses(self.id, now_ms)
     }
 
-    /// Returns whether the seeded bug `RetryAppendsTwice` is enabled.
+    /// Returns whether `RetryAppendsTwice`, a bug that tests inject on purpose, is enabled.
     #[cfg(feature = "seeded_bugs")]
     fn is_seeded_double_append_bug_enabled(&self) -> bool {
         let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
         bug == Some(crate::log::SeededBug::RetryAppendsTwice)
     }
 
-    /// Returns the shard's epoch and range of placement keys according to its own log, or `None` if
-    /// they are not set yet.
+    /// Returns the shard map epoch and the range of placement keys (which assign series to shards)
+    /// that the shard's own Raft log has set, or `None` if it has not set them yet.
     pub fn placement_key_range(&self) -> Option<(Epoch, u64, u64)> {
         let state = self.state.read();
         state.head.range.map(|(first, last)| (Epoch(state.head.epoch), first, last))
@@ -335,8 +343,8 @@ impl Shard {
         entry: &[u8],
         mark: &[u8],
     ) -> Result<Vec<ShardReport>, StorageError> {
-        // Find the expired series before taking the lock, because this reads the indexes of stored
-        // days.
+        // Find the series that retention has expired before taking the shard's write lock, because
+        // the search reads the label indexes of past days from storage.
         let expired = crate::entry::decode_retention_deletion_end_time(entry)
             .map(|until| self.expired_series_refs(until))
             .transpose()?;
@@ -353,8 +361,8 @@ impl Shard {
             return Err(diverged(format!("an entry before it failed: {message}")));
         }
         #[cfg(feature = "seeded_bugs")]
-        if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode(entry))
-            && log.should_seeded_clock_bug_skip_entry(head.now_ms)
+        if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode_log_entry(entry))
+            && log.should_skip_entry_for_seeded_clock_bug(head.now_ms)
         {
             state.set_applied_raft_state(index, mark);
             return Ok(Vec::new());
@@ -461,7 +469,7 @@ impl Shard {
         (LogIndex(state.mark.index), state.mark.bytes.clone())
     }
 
-    /// Returns the amount of unflushed data.
+    /// Returns how much data the shard has not flushed to disk yet.
     pub fn unflushed_data_stats(&self) -> FlushStats {
         let state = self.state.read();
         let changes = &state.head.changes;
@@ -488,8 +496,8 @@ impl Shard {
         Ok(self.durable_raft_state().0)
     }
 
-    /// Writes all changes to the database without making them durable. Returns `None` if nothing
-    /// changed.
+    /// Starts a flush by writing the shard's in-memory changes to the database, without making them
+    /// durable. Returns `None` if nothing changed.
     pub(crate) fn begin_flush(&self) -> Result<Option<PendingFlush<'_>>, StorageError> {
         let guard = self.flush_lock.lock();
         if self.state.read().entries == 0 {
@@ -515,7 +523,7 @@ impl Shard {
 
         let mut batch = pending.image.build_flush_write_batch(self.id);
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
-            persist::put_series_records(&self.state.read().head, self.id, series, &mut batch);
+            persist::add_series_records_to_database_batch(&self.state.read().head, self.id, series, &mut batch);
         }
 
         // Register the time spans and days of the new pages before the pages become readable, so
@@ -543,8 +551,8 @@ impl Shard {
         self.files.report_corruption(subject, message)
     }
 
-    /// Returns the time spans of the stored pages. They are not replaced while `flush_lock` or
-    /// `maintenance` is held.
+    /// Returns the time ranges that the shard's storage pages cover. They are not replaced while
+    /// the `flush_lock` or the `maintenance` lock is held.
     fn stored_page_time_spans(&self) -> Arc<Spans> {
         Arc::clone(&self.state.read().spans)
     }

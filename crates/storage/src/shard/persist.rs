@@ -12,13 +12,13 @@ use model::{LogIndex, MetricMetadata, ShardId};
 
 use super::keys::{self, PageKey, StateKind};
 use crate::codec::{encode_checksummed_record, put_length_prefixed_bytes, put_signed_varint, put_varint};
-use crate::entry::{encode_histogram, encode_values};
+use crate::entry::{encode_histogram, encode_sample_values_relative_to_bases};
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, encode_samples_into_pages};
 use crate::head::tile::Tile;
-use crate::head::{Changes, Head, Tombstone, day_of};
+use crate::head::{Changes, Head, Tombstone, day_number_of_timestamp};
 use crate::kv::{Batch, Family};
 use crate::page::{MAX_ROWS, MAX_SERIES, PageBuilder, PageMeta, SeriesInput};
 
@@ -71,7 +71,8 @@ pub(crate) struct FlushImage {
     mark_record: Vec<u8>,
     changes: Changes,
     sources: Vec<SourceImage>,
-    /// The changed series, which [`put_series_records`] writes.
+    /// The series created or evicted since the last flush, which
+    /// [`add_series_records_to_database_batch`] writes.
     pub(crate) series: Vec<ChangedSeries>,
     /// The encoded records that exist once per shard, such as the last scrape times and the scrape
     /// ownership fences, if they changed.
@@ -87,8 +88,8 @@ pub(crate) struct FlushImage {
     pub(crate) page_keys: Vec<PageKey>,
     /// The total size in bytes of the pages that the flush writes.
     pub(crate) page_bytes: u64,
-    /// Whether, when the flush began, a log entry had finalized all series evictions, so that no
-    /// later entry refers to the evicted series.
+    /// Whether, when the flush began, a Raft log entry had already declared all evictions of series
+    /// from memory final, which guarantees that no later entry refers to those series.
     are_evictions_finalized: bool,
 }
 
@@ -223,7 +224,7 @@ impl FlushImage {
             }
 
             let key = keys::shard_state_key_with_u32_id(shard, StateKind::Source, source.id);
-            batch.put(Family::State, key, encode_target_head_state(source, &mut scratch));
+            batch.put(Family::State, key, encode_in_memory_state_of_target_series(source, &mut scratch));
         }
 
         for (kind, record) in self.single_records.drain(..) {
@@ -261,15 +262,16 @@ impl FlushImage {
         batch
     }
 
-    /// Removes the flushed data from the head once the database write is durable. The memory is
-    /// freed with the flush's copy of the data, outside the shard's lock.
+    /// Removes the flushed pages and out-of-order samples from the head once the database write is
+    /// durable. This flush still holds references to them, so their memory is freed later, outside
+    /// the shard's lock.
     pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
             let written = source.sealed.partition_point(|page| page.number < image.n_sealed_pages);
             let rest = source.sealed.split_off(written);
-            // This frees only the list under the lock. The flushed pages stay alive until the
-            // flush's copy of them is dropped.
+            // Dropping the flushed pages here, under the shard's lock, is cheap: the flush still
+            // holds references to them, so only the list is freed.
             source.sealed = rest;
             if image.out_of_order.is_some() {
                 let unflushed = |samples: &Arc<OutOfOrderSamples>| {
@@ -280,8 +282,8 @@ impl FlushImage {
         }
     }
 
-    /// Returns the ids of the series that are stored as evicted but that log entries may still
-    /// refer to.
+    /// Returns the ids of the series that this flush records as evicted from memory, but that later
+    /// Raft log entries may still refer to.
     pub(crate) fn series_ids_with_unfinalized_eviction(&self) -> Vec<u32> {
         let unfinalized =
             self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_finalized);
@@ -323,12 +325,12 @@ fn build_out_of_order_pages(
     mut emit_page: impl FnMut(i64, u32, (i64, i64), Vec<u8>),
 ) {
     let mut sorted = unsorted.to_vec();
-    sorted.sort_by_key(|s| (day_of(s.timestamp), s.slot, s.timestamp, s.sequence));
+    sorted.sort_by_key(|s| (day_number_of_timestamp(s.timestamp), s.slot, s.timestamp, s.sequence));
     sorted.dedup_by_key(|s| (s.slot, s.timestamp));
 
     let group_of = |s: &OutOfOrderSample| s.slot / MAX_SERIES as u32;
     for group_samples in
-        sorted.chunk_by(|a, b| (day_of(a.timestamp), group_of(a)) == (day_of(b.timestamp), group_of(b)))
+        sorted.chunk_by(|a, b| (day_number_of_timestamp(a.timestamp), group_of(a)) == (day_number_of_timestamp(b.timestamp), group_of(b)))
     {
         let series: Vec<&[OutOfOrderSample]> = group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
         let max_rows = series.iter().map(|s| s.len()).max().unwrap_or(0);
@@ -355,7 +357,7 @@ fn build_out_of_order_pages(
             let mut bytes = Vec::new();
             if let Ok(summary) = builder.finish_page(&mut bytes) {
                 emit_page(
-                    day_of(group_samples[0].timestamp),
+                    day_number_of_timestamp(group_samples[0].timestamp),
                     group_of(&group_samples[0]),
                     (summary.min_time, summary.max_time),
                     bytes,
@@ -393,7 +395,7 @@ fn encode_raft_state_and_head_counters(head: &Head, mark: &Mark) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_target_head_state(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
+fn encode_in_memory_state_of_target_series(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
     put_varint(&mut out, u64::from(source.tenant));
     out.extend_from_slice(&source.key.to_le_bytes());
@@ -420,7 +422,7 @@ fn encode_target_head_state(source: &SourceImage, scratch: &mut TileScratch) -> 
         put_varint(&mut out, u64::from(slot.target));
     }
     let bits: Vec<u64> = source.slots.iter().map(|s| s.bits).collect();
-    encode_values(&vec![0; bits.len()], &bits, &mut out);
+    encode_sample_values_relative_to_bases(&vec![0; bits.len()], &bits, &mut out);
 
     let newest: Vec<_> = source.extras.iter().flat_map(|extras| extras.iter()).collect();
     put_varint(&mut out, newest.len() as u64);
@@ -463,7 +465,7 @@ fn encode_target_head_state(source: &SourceImage, scratch: &mut TileScratch) -> 
 }
 
 /// Encodes a state record for each of the changed `series` and adds it to `batch`.
-pub(crate) fn put_series_records(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
+pub(crate) fn add_series_records_to_database_batch(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
     for ChangedSeries { sid, series_ref, is_evicted } in series {

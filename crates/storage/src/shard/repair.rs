@@ -7,7 +7,7 @@ use model::{Code, Failure};
 
 use super::Shard;
 use crate::StorageError;
-use crate::day_file::{DayFile, FileId, format_date};
+use crate::day_file::{DayFile, FileId, format_day_as_date};
 use crate::transfer::{IncomingState, PieceSink, send_day_file};
 
 /// A day file that is corrupt, truncated or missing.
@@ -50,7 +50,7 @@ impl Shard {
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
         let Some(file) = self.day_file_with_hash(day, hash) else {
-            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_date(day));
+            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_day_as_date(day));
             return Err(Failure::new(Code::NotFound, reason).into());
         };
         send_day_file(&file, &HashSet::new(), sink).map(|_| ())

@@ -36,8 +36,8 @@ fn sample_replacement_begin_marker(id: u64) -> u64 {
 }
 
 impl Tombstone {
-    /// Returns whether the tombstone is part of a replacement, so that new samples replace the ones
-    /// it hides.
+    /// Returns whether the tombstone deletes samples that are about to be rewritten with new
+    /// values, rather than being an ordinary deletion.
     pub(crate) fn is_sample_replacement(&self) -> bool {
         self.refs.last().is_some_and(|last| last & MARKER_BIT != 0)
     }
@@ -117,7 +117,8 @@ impl PendingReplacements {
     }
 }
 
-/// Returns the ordinals of the series that have exactly the labels of one of `series`.
+/// Returns the ordinals (numbers within `index`) of the series whose label set equals one of those
+/// in `series`.
 fn find_series_with_exact_labels(
     index: &dyn SeriesIndex,
     series: &[Labels],
@@ -157,9 +158,9 @@ impl Shard {
         }
     }
 
-    /// Plans, on the leader, an entry that deletes the samples of `series` in `range`, and blocks
-    /// reads of them until the entry from [`Shard::build_sample_replacement_end_entry`] with the same `id` is
-    /// applied.
+    /// Builds, on the leader, a Raft log entry that deletes the samples of `series` in `range`, and
+    /// blocks reads of them until the entry from [`Shard::build_sample_replacement_end_entry`] with
+    /// the same `id` is applied.
     pub fn build_sample_replacement_begin_entry(
         &self,
         id: u64,
@@ -169,7 +170,7 @@ impl Shard {
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
         let mut refs =
-            self.find_refs_in_indexes(tenant, range, |index| find_series_with_exact_labels(index, series))?;
+            self.find_series_refs_in_label_indexes(tenant, range, |index| find_series_with_exact_labels(index, series))?;
         refs.push(sample_replacement_begin_marker(id));
         Ok(self.build_leader_decision_entry(now_ms, |_| {
             Some(Decision::Delete { refs, after: range.after, until: range.until })

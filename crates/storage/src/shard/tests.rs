@@ -73,13 +73,13 @@ pub(super) struct Node {
 
 fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
     let store =
-        Store::with_kv(Arc::clone(kv) as Arc<dyn Kv>, StoreConfig::default(), &mut Registry::default())?;
+        Store::open_on_key_value_backend(Arc::clone(kv) as Arc<dyn Kv>, StoreConfig::default(), &mut Registry::default())?;
     store.get_or_open_shard(ShardId(3), ReplicaId(1))
 }
 
 fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
     let kv = Arc::new(MemoryKv::new());
-    let store = Store::with_kv(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default()).unwrap();
+    let store = Store::open_on_key_value_backend(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default()).unwrap();
     (kv, store)
 }
 
@@ -119,8 +119,8 @@ impl Node {
         }
     }
 
-    /// Advances the time that the shard derives from its log entries to `now`, with an entry that
-    /// changes almost nothing else.
+    /// Advances the shard's clock, which follows the timestamps in its log entries, to `now`, by
+    /// applying an entry that only raises a retention cutoff far in the past.
     pub(super) fn advance_shard_clock(&mut self) {
         let entry =
             self.shard.build_retention_floor_entry(START - 300 * DAY_MS + self.log.len() as i64, self.now);
@@ -135,7 +135,7 @@ impl Node {
 
     /// Enables day files, advances the time until no further samples are expected for past days,
     /// and flushes.
-    fn make_past_days_sealable(&mut self) {
+    fn advance_time_and_flush_for_day_file_compaction(&mut self) {
         self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
         self.now += crate::head::arrivals::QUIET_MS;
         self.apply_log_entry_unless_empty(self.shard.build_retire_unused_targets_entry(usize::MAX, self.now));
@@ -147,7 +147,7 @@ impl Node {
     }
 
     fn write_past_days_to_day_files(&mut self) {
-        self.make_past_days_sealable();
+        self.advance_time_and_flush_for_day_file_compaction();
         self.run_all_shard_maintenance_steps();
     }
 
@@ -199,7 +199,7 @@ impl Node {
     }
 }
 
-fn select_request(matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
+fn build_series_select_request(matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
     SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
 }
 
@@ -208,7 +208,7 @@ pub(super) fn read_samples(
     matchers: Vec<Matcher>,
     range: TimeRange,
 ) -> Result<BTreeMap<Labels, Vec<(i64, u64)>>, model::Failure> {
-    let request = select_request(matchers, range);
+    let request = build_series_select_request(matchers, range);
     let mut result = BTreeMap::new();
     let mut series = source.select(&request)?;
     let mut data = SeriesData::default();

@@ -11,7 +11,7 @@ use super::{Shard, State, load, persist};
 use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
 use crate::day_file::{FileRecord, day_file_name, shard_file_name_prefix};
-use crate::kv::{Batch, Family, Kv, prefix_end};
+use crate::kv::{Batch, Family, Kv, key_prefix_exclusive_upper_bound};
 use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_day_file, write_snapshot_records};
 
 /// The column families in which a shard has records.
@@ -26,8 +26,8 @@ impl Shard {
         known_hashes: &HashSet<u128>,
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
-        // Send the day files before taking the snapshot, so that its log index is still recent when
-        // the transfer ends.
+        // Send the large day files first and only then capture the rest of the shard's state, so
+        // that the snapshot's Raft log index is still recent when the transfer ends.
         let mut sent = HashSet::new();
         for file in self.stored_days().into_iter().filter_map(|day| self.days.get(day).file) {
             if !send_day_file(&file, known_hashes, sink)? {
@@ -68,8 +68,9 @@ impl Shard {
             }
         }
 
-        // Send all day file records in one piece, or the cost of a transfer would grow with the
-        // retention period.
+        // Send the database records that describe the day files together, in one piece of the
+        // snapshot. With a piece per day, the cost of a transfer would grow with the retention
+        // period.
         packer.begin_column_family_section(Family::Index);
         files.iter().for_each(|file| {
             packer.add_key_value_to_snapshot(&keys::day_file_key(file.day, self.id), &file.record.encode())
@@ -98,7 +99,7 @@ impl Shard {
         Ok(())
     }
 
-    pub(crate) fn stage_local_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
+    pub(crate) fn reuse_local_day_files_for_incoming_snapshot(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
         // If any corruption is known, files that were not read yet may be corrupt too, so verify
         // them.
         let is_suspect = self.first_corruption_message().is_some();
@@ -127,7 +128,7 @@ impl Shard {
             replica,
             None,
             "failed to install state from another node",
-            || replace_shard_records(&*self.kv, self.id, replica, incoming),
+            || replace_shard_records_with_snapshot(&*self.kv, self.id, replica, incoming),
         )
     }
 
@@ -206,7 +207,7 @@ impl Shard {
 
 /// Replaces a shard's records in the database with a snapshot. Durable on return; after a crash it
 /// must be repeated from the beginning.
-pub(crate) fn replace_shard_records(
+pub(crate) fn replace_shard_records_with_snapshot(
     kv: &dyn Kv,
     shard: ShardId,
     replica: ReplicaId,
@@ -274,7 +275,7 @@ fn delete_shard_records(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, Sto
 }
 
 fn prefix_upper_bound(prefix: &[u8]) -> Vec<u8> {
-    prefix_end(prefix).unwrap_or_else(|| vec![0xff; 16])
+    key_prefix_exclusive_upper_bound(prefix).unwrap_or_else(|| vec![0xff; 16])
 }
 
 /// Returns the key ranges of a shard's day in the page and index families.
@@ -305,7 +306,7 @@ fn collect_days_with_shard_records(
 ) -> Result<(), StorageError> {
     let mut cursor = kv.open_cursor(family);
     cursor.seek(&[keys::RETENTION_CLASS]);
-    while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_key(key)) {
+    while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key)) {
         let prefix = keys::shard_day_key_prefix(day, shard);
         cursor.seek(&prefix);
         if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
@@ -383,7 +384,7 @@ mod tests {
 
     fn open_store(kv: &Arc<MemoryKv>) -> Arc<Store> {
         let kv = Arc::clone(kv) as Arc<dyn Kv>;
-        Store::with_kv(kv, StoreConfig::default(), &mut Registry::default()).unwrap()
+        Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default()).unwrap()
     }
 
     #[test]
@@ -544,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_installation_can_be_repeated() {
+    fn interrupted_snapshot_installation_can_be_repeated() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
         let incoming =
@@ -562,8 +563,8 @@ mod tests {
         }
 
         kv.set_injected_faults(Faults::default());
-        // Simulate a partial write that reached the disk before the interruption: the mark record
-        // (Raft state) without the pages.
+        // Simulate an interrupted snapshot installation that reached the disk only in part: the
+        // record with the shard's Raft state, but not the samples.
         kv.flush().unwrap();
         kv.corrupt_value(
             Family::State,
@@ -578,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn meta_table_is_transferred() {
+    fn cluster_metadata_table_is_transferred_by_snapshot() {
         let from = open_store(&Arc::new(MemoryKv::new()));
         let put = |key: &str, value: &str| crate::MetaWrite::Put { key: key.into(), value: value.into() };
         from.meta_table().apply_writes(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark").unwrap();

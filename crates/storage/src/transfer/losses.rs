@@ -12,23 +12,23 @@ use model::ShardId;
 use super::{IncomingState, RECORDS, Subject, VERSION, column_family_number};
 use crate::StorageError;
 use crate::codec::{Reader, encode_checksummed_record, put_length_prefixed_bytes};
-use crate::day_file::{FileRecord, format_date};
+use crate::day_file::{FileRecord, format_day_as_date};
 use crate::kv::Family;
 use crate::shard::{StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
 
 /// The length in bytes of the prefix of a day's database keys: retention class, day and shard.
 const DAY_PREFIX_LEN: usize = 9;
-/// The reserved tenant number that follows the prefix in the database key that marks a day as
-/// sealed (completely indexed).
+/// A reserved tenant number. After the prefix of a day's database keys, it identifies the record
+/// that marks the day as sealed (completely indexed).
 const SEAL_TENANT: [u8; 4] = [0xff; 4];
 
 type Record<'a> = (&'a [u8], &'a [u8]);
 
 impl IncomingState {
-    /// Completes a snapshot transfer from which data is missing, in place of receiving the end
-    /// piece. `lost_pieces` are the positions of the missing pieces among all pieces with records,
-    /// and `day_files` is the number of files that the snapshot should have. Returns descriptions
-    /// of the lost data, or `None` if the rest is unusable.
+    /// Completes a Raft snapshot transfer from which data is missing, in place of receiving its
+    /// final message. `lost_pieces` are the positions of the missing messages among those with
+    /// database records, and `day_files` is the number of files that the snapshot should have.
+    /// Returns descriptions of the lost data, or `None` if the rest is unusable.
     pub fn finish_incomplete_snapshot_transfer(
         &mut self,
         lost_pieces: &BTreeSet<usize>,
@@ -53,7 +53,7 @@ impl IncomingState {
                 continue;
             }
 
-            match split_records(&buffer, family, shard) {
+            match split_into_database_records(&buffer, family, shard) {
                 Some(records) => {
                     let Some(kept) = filter.drop_records_referring_to_lost_data(self, family, records) else {
                         return Ok(None);
@@ -88,21 +88,21 @@ impl IncomingState {
 
 /// Returns the day of a page or index key of `shard`. These keys have the same prefix as the key of
 /// the day's file.
-fn day_of_shard_key(key: &[u8], shard: ShardId) -> Option<i64> {
+fn day_of_page_or_index_key(key: &[u8], shard: ShardId) -> Option<i64> {
     let mut probe_key = day_file_key(0, shard);
     probe_key[..DAY_PREFIX_LEN].copy_from_slice(key.get(..DAY_PREFIX_LEN)?);
     parse_day_file_key(&probe_key).filter(|(found, _)| *found == shard).map(|(_, day)| day)
 }
 
 /// Splits `bytes` into records. Returns `None` unless they consist of whole records of `shard`.
-fn split_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Record<'_>>> {
+fn split_into_database_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Record<'_>>> {
     let mut reader = Reader::new(bytes);
     let mut records = Vec::new();
     while !reader.is_empty() {
         let key = reader.read_bytes().ok()?;
         let is_of_shard = match family {
             Family::State => key.starts_with(&shard.0.to_be_bytes()),
-            _ => day_of_shard_key(key, shard).is_some(),
+            _ => day_of_page_or_index_key(key, shard).is_some(),
         };
         if !is_of_shard {
             return None;
@@ -145,7 +145,7 @@ impl LossFilter {
         records: Vec<Record<'a>>,
     ) -> Option<Vec<Record<'a>>> {
         let first_key = records.first()?.0;
-        let day = day_of_shard_key(first_key, self.shard)
+        let day = day_of_page_or_index_key(first_key, self.shard)
             .filter(|_| family != Family::State && parse_day_file_key(first_key).is_none());
         if std::mem::take(&mut self.follows_gap) {
             if family == Family::State && classify_shard_state_key(first_key).1 != StateRecordKind::Mark {
@@ -165,7 +165,7 @@ impl LossFilter {
             if let Some((shard, day)) = parse_day_file_key(key) {
                 self.file_records += 1;
                 if !incoming.has_complete_day_file(FileRecord::decode(value).ok()?.id) {
-                    self.losses.push(format!("shard {shard}: the day file of {}", format_date(day)));
+                    self.losses.push(format!("shard {shard}: the day file of {}", format_day_as_date(day)));
                     continue;
                 }
             } else if day == self.unsealed_day && key[DAY_PREFIX_LEN..].starts_with(&SEAL_TENANT) {
@@ -177,7 +177,7 @@ impl LossFilter {
     }
 
     fn record_lost_days(&mut self, next_day: Option<i64>) {
-        let days = match (self.previous_day.map(format_date), next_day.map(format_date)) {
+        let days = match (self.previous_day.map(format_day_as_date), next_day.map(format_day_as_date)) {
             (Some(first), Some(last)) if first == last => format!(", of {first}"),
             (Some(first), Some(last)) => format!(", between {first} and {last}"),
             (Some(first), None) => format!(", of {first} or later"),

@@ -11,12 +11,13 @@ use crate::day_file::FileId;
 /// A decoded piece of a snapshot transfer, whose checksum was verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
-    /// Starts the snapshot's records: the Raft group, and the log index and Raft state at which the
-    /// records were read.
+    /// The first message before a snapshot's database records. Holds the Raft group, and the log
+    /// index and Raft state at which the records were read.
     Begin(Subject, LogIndex, &'a [u8]),
     /// A snapshot message with database records, identified by its hash.
     Records(u128),
-    /// A placeholder for the records with this hash, which the receiver already has.
+    /// Sent instead of a snapshot message with database records if the receiver already has them.
+    /// Holds their hash.
     Same(u128),
     /// A range of a day file: the file's id, the offset and the bytes.
     File(FileId, u64, &'a [u8]),

@@ -41,7 +41,7 @@ impl Incidents {
         let shared = Arc::<Mutex<Shared>>::default();
         let weak = Arc::downgrade(&shared);
         std::thread::spawn(move || {
-            if let Err(error) = write_samples(&regions, &weak)
+            if let Err(error) = write_incident_samples_periodically(&regions, &weak)
                 && let Some(shared) = weak.upgrade()
             {
                 shared.lock().failure = Some(format!("{error:#}"));
@@ -76,7 +76,7 @@ impl Incidents {
 
     /// Waits until `check_state` succeeds, but fails as soon as a wrong notification arrives.
     /// `state` describes the awaited state.
-    pub(super) fn wait_until_unless_wrongly_notified(
+    pub(super) fn wait_for_condition_failing_on_wrong_notification(
         &self,
         state: &str,
         check_state: impl Fn() -> Result<()>,
@@ -102,7 +102,7 @@ impl Incidents {
         status: &str,
         is_due: impl Fn(&Incident) -> bool,
     ) -> Result<()> {
-        self.wait_until_unless_wrongly_notified("the receiver is notified", || {
+        self.wait_for_condition_failing_on_wrong_notification("the receiver is notified", || {
             let received = self.receivers.notifications_at(PATH);
             for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
                 let is_received = received.iter().any(|notification| {
@@ -122,7 +122,7 @@ impl Incidents {
     }
 }
 
-fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()> {
+fn write_incident_samples_periodically(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()> {
     while let Some(incidents) = shared.upgrade().map(|shared| shared.lock().by_name.clone()) {
         for (region, api) in regions.iter().enumerate() {
             let sample = |(name, incident): (&&str, &Incident)| {

@@ -32,11 +32,12 @@ const CHECKPOINT_AGE_MS: i64 = 20_000;
 #[derive(Default)]
 pub(super) struct Aggregation {
     senders: [Sender; 2],
-    /// The time of each checkpoint, and the count that the total had reached by then.
+    /// The test's observations of the aggregated total: the time of each, and the count that the
+    /// total had reached by then.
     checkpoints: Vec<(i64, usize)>,
 }
 
-fn encode_job_counters(rounds: &[Round], lag_ms: i64) -> Result<Request> {
+fn build_write_request_of_pod_counters(rounds: &[Round], lag_ms: i64) -> Result<Request> {
     let mut batch = Vec::new();
     for round in rounds {
         for pod in 0..PODS {
@@ -93,7 +94,7 @@ impl Workload for Aggregation {
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.senders = LAGS_MS.map(|lag_ms| {
-            Sender::start(cluster, User::Shop, now_ms(), move |rounds| encode_job_counters(rounds, lag_ms))
+            Sender::start(cluster, User::Shop, now_ms(), move |rounds| build_write_request_of_pod_counters(rounds, lag_ms))
         });
         Ok(())
     }
@@ -121,9 +122,9 @@ impl Workload for Aggregation {
             previous = total;
         }
 
-        // Check only checkpoints that late samples can no longer change. A backup or a fault can
-        // fall between deleting an aggregated sample and writing its corrected value, which the
-        // next evaluation repeats.
+        // Compare only with observations of the total that are too old for late samples to change.
+        // For newer ones, a backup or a fault may have come between the deletion of an aggregated
+        // sample and the write of its corrected value, which is missing until the next evaluation.
         let is_revised = |time: i64| time <= as_of_ms - LAGS_MS[1] - CHECKPOINT_AGE_MS;
         for (time, reached) in self.checkpoints.iter().filter(|(time, _)| is_revised(*time)) {
             ensure!(previous >= *reached as f64, "I27 total: {previous}, after {reached} at {time}");

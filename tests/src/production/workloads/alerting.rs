@@ -1,4 +1,5 @@
-//! Incidents that begin and end at checkpoints. Each pages once and resolves once, and never resolves while it lasts.
+//! The alerting workload: simulated incidents begin and end each time the test checks its progress.
+//! Each must be notified once as firing and once as resolved, and never as resolved while it lasts.
 //!
 //! The incidents alternate between a rule file and a tenant's stored rule group. Both alert on the
 //! output of a recording rule.
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use super::Workload;
 use super::slo;
 use crate::cluster::Cluster;
-use crate::production::client::{Api, Request, array_items};
+use crate::production::client::{Api, Request, json_array_items};
 use crate::production::config::Config;
 use crate::production::wait::{now_ms, retry_until_ok};
 use crate::receivers::{Received, Receivers};
@@ -28,7 +29,7 @@ const BROKEN_PATH: &str = "/broken";
 const UNDELIVERABLE: &str = "Undeliverable";
 /// The number of the first incident that belongs to the tenant `shop`.
 const FIRST_OF_SHOP: usize = 1;
-/// The number of test checkpoints for which a simulated incident keeps firing, so that some
+/// The number of progress checks for which a simulated incident keeps firing, so that some
 /// incidents span each injected fault.
 const OPEN_INCIDENTS: usize = 3;
 
@@ -38,14 +39,14 @@ pub(super) struct Alerting {
     ended_ms: Vec<Option<i64>>,
 }
 
-fn rule_group() -> Value {
+fn incident_alerting_rule_group() -> Value {
     json!({"name": "incidents", "interval": "3s", "rules": [
         {"record": "incident:active", "expr": "last_over_time(incident_active[1h]) == 1"},
         {"alert": "Incident", "expr": "incident:active", "for": "1s"},
     ]})
 }
 
-fn write_incident_active_sample(api: &Api, incident: usize, value: f64) -> Result<()> {
+fn write_sample_of_incident_active_metric(api: &Api, incident: usize, value: f64) -> Result<()> {
     let series = Series::from_labels(&[
         ("__name__", "incident_active"),
         ("instance", &incident.to_string()),
@@ -57,14 +58,14 @@ fn write_incident_active_sample(api: &Api, incident: usize, value: f64) -> Resul
 }
 
 /// Returns the number of the incident that a notification is about, or else the name of its alert.
-fn notification_subject(notification: &Received) -> &str {
+fn notified_incident_or_alert_name(notification: &Received) -> &str {
     let labels = &notification.body["commonLabels"];
     labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
 }
 
 /// Returns the URL path of the receiver that must get the notifications about `subject`, an
 /// incident number or alert name.
-fn receiver_path(subject: &str) -> &'static str {
+fn expected_webhook_path_for_incident(subject: &str) -> &'static str {
     subject.parse::<usize>().map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
 }
 
@@ -105,7 +106,7 @@ impl Alerting {
         retry_until_ok("the receiver is notified", || {
             let received = self.received_notifications();
             let is_received = received.iter().any(|notification| {
-                notification_subject(notification) == wanted && notification.body["status"] == status
+                notified_incident_or_alert_name(notification) == wanted && notification.body["status"] == status
             });
             ensure!(is_received, "I24 lost: incident {wanted} is {status}");
             Ok(())
@@ -124,13 +125,13 @@ impl Alerting {
             api.with_user(User::Shop).send_expecting_success(&request)?;
         }
         self.ended_ms[incident] = Some(now_ms());
-        write_incident_active_sample(api, incident, 0.0)
+        write_sample_of_incident_active_metric(api, incident, 0.0)
     }
 }
 
 impl Workload for Alerting {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
-        let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
+        let rules = config.write_file("rules.yml", &json!({"groups": [incident_alerting_rule_group()]}))?;
         // Ignore `IsobarQuorumLost`, which a node correctly sends when a busy machine stalls it.
         let routing = self.alertmanager_config(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
@@ -142,7 +143,7 @@ impl Workload for Alerting {
     }
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
-        let group = rule_group().to_string().into_bytes();
+        let group = incident_alerting_rule_group().to_string().into_bytes();
         let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
         let shop = Api::for_node(cluster, 0).with_user(User::Shop);
         let routing = self.alertmanager_config(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
@@ -158,17 +159,17 @@ impl Workload for Alerting {
         let visible: Value = serde_json::from_str(
             &api.with_user(User::Shop).send_expecting_success(&Request::get("/api/v2/alerts"))?,
         )?;
-        for incident in array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
+        for incident in json_array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
         {
             ensure!(
-                receiver_path(incident) == SHOP_PATH,
+                expected_webhook_path_for_incident(incident) == SHOP_PATH,
                 "I29 the tenant sees the operator's incident {incident}"
             );
         }
 
         let next = self.ended_ms.len();
         self.ended_ms.push(None);
-        write_incident_active_sample(api, next, 1.0)?;
+        write_sample_of_incident_active_metric(api, next, 1.0)?;
 
         if let Some(oldest) = next.checked_sub(OPEN_INCIDENTS) {
             self.end_incident(api, oldest)?;
@@ -183,7 +184,7 @@ impl Workload for Alerting {
         let received = self.received_notifications();
         if let Some(stray) = received
             .iter()
-            .find(|notification| notification.path != receiver_path(notification_subject(notification)))
+            .find(|notification| notification.path != expected_webhook_path_for_incident(notified_incident_or_alert_name(notification)))
         {
             anyhow::bail!(
                 "I29 sent to {}, which is not the receiver of its owner: {}",
@@ -191,7 +192,7 @@ impl Workload for Alerting {
                 stray.body
             );
         }
-        check_notifications(&received, &self.ended_ms)
+        check_no_false_or_duplicate_notifications(&received, &self.ended_ms)
     }
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
@@ -215,11 +216,11 @@ impl Workload for Alerting {
     }
 }
 
-fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Result<()> {
+fn check_no_false_or_duplicate_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Result<()> {
     let mut deliveries = BTreeMap::<_, Vec<_>>::new();
     for notification in received {
         let Received { body, received_ms: at, headers, .. } = notification;
-        let ended_ms = match notification_subject(notification) {
+        let ended_ms = match notified_incident_or_alert_name(notification) {
             slo::ALERT => None,
             slo::ABSENT_ALERT if body["commonLabels"]["sloth_service"] == slo::ABSENT_SERVICE => None,
             other => {
@@ -233,8 +234,9 @@ fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Resul
             "I23 resolved during the incident, at {at}: {body}"
         );
 
-        // A notification that is in flight when its node fails is repeated with the same key.
-        let keys = deliveries.entry((notification_subject(notification), is_resolved)).or_default();
+        // A notification that is in flight when its node fails is sent again with the same
+        // idempotency key, so allow one such duplicate.
+        let keys = deliveries.entry((notified_incident_or_alert_name(notification), is_resolved)).or_default();
         keys.push(headers.get("idempotency-key").context("no idempotency key")?);
         ensure!(
             keys.len() <= 2 && keys.first() == keys.last(),
@@ -257,7 +259,7 @@ mod tests {
             ..Received::default()
         };
         let passes = |second| {
-            check_notifications(&[notification("0", "firing", "a", 1), second], &[Some(10), None]).is_ok()
+            check_no_false_or_duplicate_notifications(&[notification("0", "firing", "a", 1), second], &[Some(10), None]).is_ok()
         };
 
         assert!(passes(notification("0", "resolved", "b", 11)));

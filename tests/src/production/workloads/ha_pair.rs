@@ -84,8 +84,8 @@ impl HaPair {
         for time in
             self.ha_pair_timestamps(cluster, |sender| sender.sample_batches_acknowledged_before(as_of_ms))
         {
-            // Also accept a slightly later stored sample, because the standby replica's very first
-            // sample precedes the first stored one.
+            // Also accept a stored sample slightly after `time`, because the very first sample of
+            // the HA pair's standby replica precedes the first stored sample.
             let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
             ensure!(is_covered, "I1 lost: the pair has a gap before its acknowledged sample at {time}");
         }
@@ -121,8 +121,8 @@ impl Workload for HaPair {
     }
 
     fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
-        // Wait for progress only here, not at every checkpoint, because requests are held for ten
-        // seconds during a failover.
+        // Wait for newly acknowledged writes only at the end of the test, not after every fault,
+        // because write requests are held for ten seconds during an HA failover.
         let end_ms = now_ms() - 2 * INTERVAL_MS;
         for Queue { sender, .. } in &mut self.queues {
             while sender

@@ -1,5 +1,6 @@
-//! A workload of past days, sealed into day files, under the default retention and under retention
-//! rules. They are most of the data in every shard.
+//! A test workload that writes samples of past days, under the default retention and under
+//! retention rules. They end up in day files (one immutable file per day) and are most of the data
+//! in every shard.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,8 +30,8 @@ const DAY_MS: i64 = 86_400_000;
 const DAYS: [(i64, &str); 4] =
     [(300, "archive_bytes"), (10, "history_bytes"), (3, "history_bytes"), (2, "history_bytes")];
 const SAMPLES_PER_DAY: i64 = 5_760;
-/// The minimum size of a day file with history. Day files with only the samples of other workloads
-/// are smaller.
+/// The minimum size in bytes of a day file that holds this workload's samples. Day files with only
+/// the samples of other workloads are smaller.
 const MIN_FILE_BYTES: u64 = 100_000;
 
 struct Day {
@@ -48,8 +49,8 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
-        // The past days must hold more data than a long test run adds. Otherwise the size limit
-        // would leave room for the replicas of a lost zone.
+        // The past days must hold more data than a long test run adds. Otherwise the size-based
+        // retention limit would leave enough disk space for the replicas of a lost zone.
         let series_per_shard = if plan.duration.is_zero() { 6 } else { 24 };
         Self { random: Random::new(plan.seed), series_per_shard, days: Vec::new() }
     }
@@ -71,7 +72,8 @@ impl History {
             for instance in instances.take(self.series_per_shard) {
                 let mut series = series_of(&instance);
                 for step in 0..SAMPLES_PER_DAY {
-                    // The values are incompressible, and small enough for exact sums.
+                    // Random sample values do not compress, and integers below 2^40 sum exactly as
+                    // floats.
                     let value = self.random.next_random_below(1 << 40) as f64;
                     series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
                 }
@@ -140,7 +142,7 @@ impl Workload for History {
 }
 
 /// Returns the day files in a data directory that contain this workload's samples.
-pub(crate) fn history_day_files(data: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn list_day_files_of_history_workload(data: &Path) -> Result<Vec<PathBuf>> {
     let files = list_files(&data.join("db/days"), "day")?;
     Ok(files.into_iter().filter(|(_, bytes)| *bytes >= MIN_FILE_BYTES).map(|(path, _)| path).collect())
 }
@@ -149,7 +151,7 @@ pub(crate) fn history_day_files(data: &Path) -> Result<Vec<PathBuf>> {
 pub(crate) fn check_days_are_sealed(cluster: &Cluster) -> Result<()> {
     let mut files = 0;
     for node in 0..cluster.len() {
-        files += history_day_files(&cluster.data_dir(node))?.len();
+        files += list_day_files_of_history_workload(&cluster.data_dir(node))?.len();
     }
     let expected = DAYS.len() * SHARDS as usize * ZONES;
     ensure!(files == expected, "there are {files} day files instead of {expected}");

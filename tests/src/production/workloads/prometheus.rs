@@ -7,7 +7,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::Workload;
-use super::scrapes::scrape_config;
+use super::scrapes::scrape_job_for_stub_targets;
 use crate::cluster::Cluster;
 use crate::peer::{ChildGuard, start_prometheus};
 use crate::production::client::{Api, Request};
@@ -47,7 +47,7 @@ impl Prometheus {
 impl Workload for Prometheus {
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.write_and_reload_config(&json!({
-            "scrape_configs": [scrape_config(&self.stubs, TARGETS)],
+            "scrape_configs": [scrape_job_for_stub_targets(&self.stubs, TARGETS)],
             "remote_write": [{
                 "url": format!("https://{}/api/v1/write", cluster.https_addresses[0]),
                 "tls_config": {"ca_file": self.ca_file},

@@ -17,14 +17,16 @@ use crate::scenario::check_reads_against_write_histories;
 
 const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
 
-/// The sample workload. Each checkpoint replaces the writer, which bounds the size of reads and
-/// adds series churn.
+/// The test workload that writes and reads samples. Its writing client is replaced by one with new
+/// series at each of the scenario's periodic data checks, which bounds the size of reads and adds
+/// series churn.
 pub(super) struct Samples {
     seed: u64,
     clock: Arc<dyn Clock>,
     addresses: Vec<String>,
     load: Option<Load>,
-    /// The finished writers, each with the time by which all its write requests were acknowledged.
+    /// The writing test clients that have finished, each with the time by which all its write
+    /// requests were acknowledged.
     finished: Vec<(Writer, i64)>,
     reads: usize,
 }
@@ -83,7 +85,8 @@ impl Workload for Samples {
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        // Every sample has a different value, so one query covers all earlier writers.
+        // Every written sample has a different value, so comparing sums detects lost samples, and
+        // one query checks all writing clients that have finished.
         let query =
             "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
         let stored = api.instant_query(query, now_ms())?;

@@ -15,7 +15,8 @@ const INTERVAL_MS: i64 = 2_000;
 
 pub(super) struct Scrapes {
     stubs: Stubs,
-    /// The time of each checkpoint, and the number of samples that were stored by then.
+    /// The time of each verification so far, and the number of scraped samples that were stored by
+    /// then.
     checkpoints: Vec<(i64, usize)>,
 }
 
@@ -27,7 +28,7 @@ impl Scrapes {
 
 /// Returns a scrape job for the stub targets, each of which has its metrics path as `instance`
 /// label.
-pub(super) fn scrape_config(stubs: &Stubs, targets: usize) -> Value {
+pub(super) fn scrape_job_for_stub_targets(stubs: &Stubs, targets: usize) -> Value {
     let groups: Vec<Value> = (0..targets)
         .map(|number| format!("/{number}"))
         .map(|path| json!({"targets": [stubs.address], "labels": {"__metrics_path__": path, "instance": path}}))
@@ -37,7 +38,7 @@ pub(super) fn scrape_config(stubs: &Stubs, targets: usize) -> Value {
 
 impl Workload for Scrapes {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_config_fragment(json!({"scrape_configs": [scrape_config(&self.stubs, TARGETS)]}));
+        config.merge_config_fragment(json!({"scrape_configs": [scrape_job_for_stub_targets(&self.stubs, TARGETS)]}));
         Ok(())
     }
 

@@ -29,7 +29,7 @@ pub(super) struct Tenants {
     recorded_ms: Option<i64>,
 }
 
-fn trial_tenant_series(instance: usize) -> Series {
+fn build_series_of_test_tenant(instance: usize) -> Series {
     Series::from_labels(&[
         ("__name__", "trial_rounds"),
         ("instance", &instance.to_string()),
@@ -102,7 +102,7 @@ impl Workload for Tenants {
                     .fold(series, |series, round| series.with_float(round.time_ms, round.number as f64))
             };
             Request::remote_write(
-                &(0..MAX_SERIES).map(trial_tenant_series).map(with_samples).collect::<Vec<_>>(),
+                &(0..MAX_SERIES).map(build_series_of_test_tenant).map(with_samples).collect::<Vec<_>>(),
             )
         });
         Ok(())
@@ -111,7 +111,7 @@ impl Workload for Tenants {
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         self.sender.wait_for_next_acknowledged_batch()?;
 
-        let excess = trial_tenant_series(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
+        let excess = build_series_of_test_tenant(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
         let (status, body) =
             api.with_user(User::Trial).send_with_retries(&Request::remote_write(&[excess])?)?;
         ensure!(

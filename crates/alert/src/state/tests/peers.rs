@@ -7,7 +7,7 @@ const FIRST: [&str; 1] = ["pager 1+0 first notification"];
 
 /// Returns two regions in which the global alert fires. The second is on standby with a delay of
 /// two minutes.
-fn two_regions_with_firing_alert() -> [Harness; 2] {
+fn build_two_regions_with_firing_global_alert() -> [Harness; 2] {
     [0, 2 * MINUTE].map(|delay| {
         let mut region = new_notification_test_harness();
         region.state.standby_delay = delay;
@@ -30,9 +30,9 @@ fn copy_alert_state_between_regions(from: &Harness, to: &mut Harness, minute: i6
 }
 
 #[test]
-fn the_standby_notifies_unless_the_other_region_has_delivered() {
+fn standby_region_sends_global_alert_unless_the_other_region_has_delivered_it() {
     for is_delivered in [true, false] {
-        let [mut eu, mut us] = two_regions_with_firing_alert();
+        let [mut eu, mut us] = build_two_regions_with_firing_global_alert();
         us.fire_alerts(0, &["alertname=A severity=critical"]);
         assert_eq!(eu.flush_at_minute(1), FIRST);
         assert_eq!(us.flush_at_minute(1), FIRST, "the local alert does not wait");
@@ -44,8 +44,8 @@ fn the_standby_notifies_unless_the_other_region_has_delivered() {
 }
 
 #[test]
-fn alert_that_resolves_during_the_standby_delay_is_still_notified() {
-    let [_, mut us] = two_regions_with_firing_alert();
+fn standby_region_still_notifies_an_alert_that_resolves_during_its_delay() {
+    let [_, mut us] = build_two_regions_with_firing_global_alert();
     assert!(us.flush_at_minute(1).is_empty());
     us.resolve_alert(2, GLOBAL, 0);
     assert_eq!(us.flush_at_minute(3), FIRST);
@@ -55,8 +55,8 @@ fn alert_that_resolves_during_the_standby_delay_is_still_notified() {
 }
 
 #[test]
-fn recovered_region_sends_no_duplicate_notifications() {
-    let [mut eu, mut us] = two_regions_with_firing_alert();
+fn recovered_region_does_not_repeat_alert_notifications_sent_by_the_standby() {
+    let [mut eu, mut us] = build_two_regions_with_firing_global_alert();
     assert_eq!(eu.flush_at_minute(1), FIRST);
     eu.finish_all_notifications(true);
     copy_alert_state_between_regions(&eu, &mut us, 1);
@@ -77,8 +77,8 @@ fn recovered_region_sends_no_duplicate_notifications() {
 }
 
 #[test]
-fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
-    let [mut eu, mut us] = two_regions_with_firing_alert();
+fn silence_from_another_region_mutes_only_global_alerts_and_expires_in_both_regions() {
+    let [mut eu, mut us] = build_two_regions_with_firing_global_alert();
     for name in ["A", "Local"] {
         let silence = Silence {
             id: String::new(),
@@ -113,7 +113,7 @@ fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
 
 /// Simulates an evaluation of the global rule at `minute`, with data from `regions` and without
 /// data from `missing`.
-fn evaluate_global_rule(
+fn simulate_global_alert_rule_evaluation(
     region: &mut Harness,
     minute: i64,
     is_firing: bool,
@@ -133,19 +133,19 @@ fn evaluate_global_rule(
 }
 
 #[test]
-fn resolved_notification_waits_while_a_peer_fires_on_more_complete_data() {
+fn resolved_notification_waits_while_the_alert_fires_in_a_region_with_more_complete_data() {
     let mut eu = new_notification_test_harness();
     let mut us = new_notification_test_harness();
-    evaluate_global_rule(&mut eu, 0, true, &["us", "za"], &[]);
-    evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
+    simulate_global_alert_rule_evaluation(&mut eu, 0, true, &["us", "za"], &[]);
+    simulate_global_alert_rule_evaluation(&mut us, 0, true, &["us"], &["za"]);
     assert_eq!(us.flush_at_minute(1), FIRST);
     us.finish_all_notifications(true);
     copy_alert_state_between_regions(&eu, &mut us, 1);
-    evaluate_global_rule(&mut us, 2, false, &["us"], &["za"]);
+    simulate_global_alert_rule_evaluation(&mut us, 2, false, &["us"], &["za"]);
     assert!(us.flush_at_minute(6).is_empty());
 
-    // The node that takes over alerting restores the alert state that region `eu` reported,
-    // although `eu` has become unreachable.
+    // Simulate another node taking over alerting. It restores from storage the alert state that
+    // region `eu` reported, although `eu` has become unreachable.
     let records = us.state.take_changed_records().into_iter().filter_map(|(key, value)| Some((key, value?)));
     us.state = State::from_records(records).0;
     us.state.resume_alerting_after_lease_takeover(&us.config, START + 7 * MINUTE);
@@ -155,16 +155,16 @@ fn resolved_notification_waits_while_a_peer_fires_on_more_complete_data() {
 }
 
 #[test]
-fn alert_resolved_in_another_region_is_not_repeated_until_confirmed() {
+fn alert_resolved_in_another_region_is_not_renotified_until_a_new_evaluation_fires() {
     let mut eu = new_notification_test_harness();
     let mut us = new_notification_test_harness();
     for region in [&mut eu, &mut us] {
-        evaluate_global_rule(region, 0, true, &["za"], &[]);
+        simulate_global_alert_rule_evaluation(region, 0, true, &["za"], &[]);
         assert_eq!(region.flush_at_minute(1), FIRST);
         region.finish_all_notifications(true);
     }
 
-    evaluate_global_rule(&mut eu, 2, false, &["za"], &[]);
+    simulate_global_alert_rule_evaluation(&mut eu, 2, false, &["za"], &[]);
     assert_eq!(eu.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
     eu.finish_all_notifications(true);
     copy_alert_state_between_regions(&eu, &mut us, 7);
@@ -172,20 +172,20 @@ fn alert_resolved_in_another_region_is_not_repeated_until_confirmed() {
     copy_alert_state_between_regions(&eu, &mut us, 60);
     assert!(us.flush_at_minute(70).is_empty());
 
-    evaluate_global_rule(&mut us, 71, true, &["za"], &[]);
+    simulate_global_alert_rule_evaluation(&mut us, 71, true, &["za"], &[]);
     assert_eq!(us.flush_at_minute(75), FIRST);
 }
 
 #[test]
-fn partial_result_alert_is_held_back_while_a_peer_with_full_data_is_not_firing() {
+fn alert_from_partial_data_is_held_back_while_it_does_not_fire_in_a_region_with_full_data() {
     for is_confirmed in [true, false] {
         let mut eu = new_notification_test_harness();
         let mut us = new_notification_test_harness();
         us.state.complete_elsewhere = Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
-        evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
+        simulate_global_alert_rule_evaluation(&mut us, 0, true, &["us"], &["za"]);
         assert!(us.flush_at_minute(1).is_empty());
         if is_confirmed {
-            evaluate_global_rule(&mut eu, 0, true, &["us", "za"], &[]);
+            simulate_global_alert_rule_evaluation(&mut eu, 0, true, &["us", "za"], &[]);
             copy_alert_state_between_regions(&eu, &mut us, 1);
         } else {
             // The other region no longer responds.
@@ -196,19 +196,19 @@ fn partial_result_alert_is_held_back_while_a_peer_with_full_data_is_not_firing()
 }
 
 #[test]
-fn notification_repeats_every_flush_if_an_unreachable_region_may_resolve_it() {
+fn firing_alert_is_renotified_each_group_interval_if_an_unreachable_region_may_resolve_it() {
     for (is_unreachable, peer_has_alert, is_repeated) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
         let mut eu = new_notification_test_harness();
         let mut us = new_notification_test_harness();
         if peer_has_alert {
-            evaluate_global_rule(&mut eu, 0, true, &["us"], &[]);
+            simulate_global_alert_rule_evaluation(&mut eu, 0, true, &["us"], &[]);
         }
         copy_alert_state_between_regions(&eu, &mut us, 0);
         us.state.unreachable_regions =
             Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
-        evaluate_global_rule(&mut us, 0, true, &["us"], &["eu"]);
+        simulate_global_alert_rule_evaluation(&mut us, 0, true, &["us"], &["eu"]);
         assert_eq!(us.flush_at_minute(1), FIRST);
         us.finish_all_notifications(true);
 

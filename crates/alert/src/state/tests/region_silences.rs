@@ -38,8 +38,8 @@ fn poll_region_silences(regions: &[Harness; 3], index: usize) -> RegionSilences 
     RegionSilences { silences: regions[index].state.silences_created_by_frontends(None), global_alerts }
 }
 
-/// Runs one repair round of a frontend that can reach the regions in `reachable`. Returns the
-/// number of repairs.
+/// Simulates one round in which a multi-region frontend sends each region in `reachable` the
+/// silences that it has missed. Returns the number of silences sent.
 fn run_silence_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -> usize {
     let mut latest = LatestSilences::default();
     for &index in reachable {
@@ -52,7 +52,7 @@ fn run_silence_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now
 
     let mut repairs = 0;
     for &index in reachable {
-        let missed = latest.versions_missed_by_region(
+        let missed = latest.silence_updates_missed_by_region(
             REGION_NAMES[index],
             &poll_region_silences(regions, index),
             "anonymous",
@@ -91,14 +91,14 @@ fn regional_silence_mutes_global_alerts_about_that_region_everywhere() {
 }
 
 #[test]
-fn user_matchers_on_the_scope_label_are_preserved() {
+fn silence_keeps_scope_label_matchers_written_by_its_author() {
     let local = new_silence_for_regions(&["eu"], "job=db,__scope__!=global");
     assert_eq!(which_test_alerts_are_muted(&local, START), [true, false, false, false]);
 
     let global = new_silence_for_regions(&["eu"], "__scope__=global");
     assert_eq!(
         which_test_alerts_are_muted(
-            &global.copy_for_global_alerts_only("eu").original_of_copied_silence(),
+            &global.copy_that_mutes_only_global_alerts("eu").undo_copy_for_peer_region(),
             START
         ),
         [false, true, false, false]
@@ -118,7 +118,7 @@ fn local_silence_mutes_alerts_about_other_regions_only_by_alert_name() {
             "{matchers}"
         );
 
-        let mut copy = Arc::new(silence).to_silence_for_peer_regions().copy_for_global_alerts_only("eu");
+        let mut copy = Arc::new(silence).to_silence_for_peer_regions().copy_that_mutes_only_global_alerts("eu");
         assert_eq!(which_test_alerts_are_muted(&copy, START), [false, true, names_them, true], "{matchers}");
         copy.remove_scope_annotations();
         assert_eq!(
@@ -137,7 +137,7 @@ fn missed_silence_creation_extension_and_expiry_are_repaired() {
     let mut silence = new_silence_for_regions(&REGION_NAMES, "job=db");
     regions[0].state.create_or_update_silence(silence.clone(), "id", START + MINUTE).unwrap();
     let shared = regions[0].state.silences_to_share_with_peers(&["A".to_owned()].into(), |_| true);
-    regions[1].state.merge_peer_silences("eu", &shared, START);
+    regions[1].state.merge_silences_from_region("eu", &shared, START);
     assert_eq!(run_silence_repair_round(&mut regions, &[1, 2], START), 2);
     assert_eq!(muted_alerts_by_region(&regions, START + MINUTE), [Some([true; 4]); 3]);
 
@@ -173,13 +173,13 @@ fn sync_silences(regions: &mut [Harness; 3], has_frontend: bool, now: i64) {
     }
     for (from, to) in [(0, 1), (1, 0)] {
         let shared = regions[from].state.silences_to_share_with_peers(&["A".to_owned()].into(), |_| true);
-        regions[to].state.merge_peer_silences(REGION_NAMES[from], &shared, now);
+        regions[to].state.merge_silences_from_region(REGION_NAMES[from], &shared, now);
     }
 }
 
 /// Returns three regions, of which only eu has a month-long silence, created on a frontend or
 /// directly in eu.
-fn regions_with_long_silence(has_frontend: bool) -> [Harness; 3] {
+fn build_test_regions_with_month_long_silence(has_frontend: bool) -> [Harness; 3] {
     let mut silence = Silence {
         matchers: parse_matchers("job=db").unwrap(),
         ends_at: START + MONTH,
@@ -197,7 +197,7 @@ fn regions_with_long_silence(has_frontend: bool) -> [Harness; 3] {
 #[test]
 fn region_returning_after_weeks_learns_that_a_silence_has_ended() {
     for (has_frontend, is_shortened) in [(true, true), (true, false), (false, true), (false, false)] {
-        let mut regions = regions_with_long_silence(has_frontend);
+        let mut regions = build_test_regions_with_month_long_silence(has_frontend);
         sync_silences(&mut regions, has_frontend, START);
         let us = &mut regions[1].state;
         if is_shortened {
@@ -224,7 +224,7 @@ fn region_returning_after_weeks_learns_that_a_silence_has_ended() {
 #[test]
 fn region_returning_after_weeks_gets_an_active_silence() {
     for has_frontend in [true, false] {
-        let mut regions = regions_with_long_silence(has_frontend);
+        let mut regions = build_test_regions_with_month_long_silence(has_frontend);
         let returned_at = START + MONTH / 2;
         sync_silences(&mut regions, has_frontend, returned_at);
         assert_eq!(
@@ -235,7 +235,7 @@ fn region_returning_after_weeks_gets_an_active_silence() {
 }
 
 #[test]
-fn legacy_silence_is_not_copied_after_the_retention_period() {
+fn unscoped_silence_is_not_copied_to_other_regions_after_the_retention_period() {
     for (now, is_copied) in [(START + MINUTE, true), (START + SILENCE_RETENTION_MS, false)] {
         let mut regions = REGION_NAMES.map(|_| new_notification_test_harness());
         let silence = Silence {
@@ -263,7 +263,7 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
         latest.add_region_silences("eu", &[silence], true);
 
         let tenants: Vec<_> = latest
-            .versions_missed_by_region("us", &RegionSilences::default(), "anonymous", START)
+            .silence_updates_missed_by_region("us", &RegionSilences::default(), "anonymous", START)
             .into_keys()
             .collect();
         assert_eq!(tenants, Vec::from_iter(is_repaired.then(|| Some("a".to_owned()))));

@@ -28,7 +28,8 @@ pub(crate) struct ForwardedRequestHead {
     pub(crate) uri: String,
     pub(crate) tenant: String,
     pub(crate) media: String,
-    /// Whether the request comes from a client, as opposed to the forwarding node itself.
+    /// Whether the forwarded Alertmanager request comes from an HTTP client, rather than from the
+    /// forwarding node itself.
     #[serde(default)]
     pub(crate) of_client: bool,
 }
@@ -49,8 +50,9 @@ pub(crate) struct Forwarded;
 #[derive(Clone)]
 pub(crate) struct FromRules;
 
-/// Encodes `head` as one line of JSON, followed by `body`.
-pub(crate) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
+/// Encodes a forwarded request or response: its metadata `head` as one line of JSON, followed by
+/// `body`.
+pub(crate) fn encode_json_head_and_body(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
     // Serializing a few plain fields cannot fail.
     let mut out = serde_json::to_vec(head).unwrap_or_default();
     out.push(b'\n');
@@ -58,7 +60,7 @@ pub(crate) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
     out
 }
 
-pub(crate) fn decode_frame<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
+pub(crate) fn decode_json_head_and_body<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
     let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     let head = serde_json::from_slice(&bytes[..end]);
     let head = head.map_err(|error| Failure::internal(format!("another node wrote {error}")))?;
@@ -67,7 +69,7 @@ pub(crate) fn decode_frame<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T
 
 /// Encodes a request with a JSON body to a path of the Alertmanager API, for forwarding to the
 /// lease holder.
-pub fn encode_forwarded_request(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
+pub fn encode_forwarded_alertmanager_request(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
     let head = ForwardedRequestHead {
         method: method.to_string(),
         uri: path.to_owned(),
@@ -75,12 +77,12 @@ pub fn encode_forwarded_request(method: &Method, path: &str, body: &[u8]) -> Vec
         media: "application/json".into(),
         of_client: false,
     };
-    encode_frame(&head, body)
+    encode_json_head_and_body(&head, body)
 }
 
 /// Decodes the response to a forwarded request into its status code and body.
-pub fn decode_forwarded_response(response: &[u8]) -> Result<(u16, &[u8]), Failure> {
-    let (ForwardedResponseHead { status, .. }, body) = decode_frame(response)?;
+pub fn decode_forwarded_alertmanager_response(response: &[u8]) -> Result<(u16, &[u8]), Failure> {
+    let (ForwardedResponseHead { status, .. }, body) = decode_json_head_and_body(response)?;
     Ok((status, body))
 }
 
@@ -124,10 +126,10 @@ pub(crate) async fn send_to_lease_holder(
     is_idempotent: bool,
 ) -> Result<Response, ApiError> {
     let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
-    let frame = encode_frame(head, body);
-    let response_frame = send_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
+    let frame = encode_json_head_and_body(head, body);
+    let response_frame = send_to_lease_holder_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
 
-    let (ForwardedResponseHead { status, media }, body) = decode_frame(&response_frame)?;
+    let (ForwardedResponseHead { status, media }, body) = decode_json_head_and_body(&response_frame)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = (status, body.to_vec()).into_response();
     match HeaderValue::from_str(&media) {
@@ -139,7 +141,7 @@ pub(crate) async fn send_to_lease_holder(
 
 /// Sends `request` to the lease holder. An idempotent request is retried while the holder is
 /// unavailable.
-async fn send_with_retry(
+async fn send_to_lease_holder_with_retry(
     alerting: &Alerting,
     holder: &dyn AlertingLeaseHolder,
     request: Vec<u8>,

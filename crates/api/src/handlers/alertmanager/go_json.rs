@@ -91,7 +91,7 @@ impl<'de, T: Fields> Visitor<'de> for ObjectVisitor<T> {
 }
 
 /// Skips the value of an unknown JSON key.
-pub(super) fn skip_value<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
+pub(super) fn skip_unknown_json_field<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
     map.next_value::<IgnoredAny>().map(drop)
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_unicode_is_replaced_as_in_go() {
+    fn invalid_unicode_in_json_is_replaced_as_in_go() {
         for (json, expected) in [
             (&b"\"St\xf6rung\""[..], "St\u{fffd}rung"),
             (b"\"\xf0\x9f\x98\" trailing \xff", "\u{fffd}\u{fffd}\u{fffd}"),

@@ -12,8 +12,8 @@ use model::{Failure, Labels};
 use serde::de::MapAccess;
 
 use super::forward::FromRules;
-use super::go_json::{Fields, Object, read_json_string_map, skip_value};
-use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alerting_handle};
+use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
+use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alertmanager_for_request};
 use crate::http::offload::run_on_query_thread;
 use crate::state::SharedState;
 
@@ -32,8 +32,8 @@ pub(crate) struct PostedAlert {
     /// The tenant whose rule raised the alert. An Isobar extension, honored only for alerts from
     /// another node's rules.
     owner: Option<String>,
-    /// The evaluation behind an alert of a global rule. An Isobar extension, honored only for
-    /// alerts from another node's rules.
+    /// For an alert of a global (multi-region) rule, details of the evaluation that raised it. An
+    /// Isobar extension, honored only for alerts from another node's rules.
     evidence: Option<Box<alert::Evidence>>,
     generator_url: Option<String>,
 }
@@ -57,7 +57,7 @@ impl Fields for PostedAlert {
                 self.evidence = serde_json::from_value(map.next_value()?).ok();
                 return Ok(());
             }
-            _ => return skip_value(map),
+            _ => return skip_unknown_json_field(map),
         };
         *field = map.next_value::<Option<String>>()?.or(field.take());
         Ok(())
@@ -130,7 +130,7 @@ impl PostedAlert {
 }
 
 /// Decodes a request body. Returns the valid alerts and an error for each invalid one.
-fn decode_alerts(
+fn decode_posted_alerts(
     body: &[u8],
     from_rules: bool,
     alerting: &Alerting,
@@ -155,17 +155,17 @@ fn decode_alerts(
 }
 
 /// Handles `POST /api/v2/alerts`.
-pub(crate) async fn post_alerts(
+pub(crate) async fn handle_post_alerts_request(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let alerting = require_alerting_handle(&state, &parts)?;
+    let alerting = require_alertmanager_for_request(&state, &parts)?;
     let from_rules = parts.extensions.get::<FromRules>().is_some();
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
     let drop_counter = alerting.clone();
     let (alerts, rejected) =
-        run_on_query_thread(move || decode_alerts(&body, from_rules, &drop_counter)).await??;
+        run_on_query_thread(move || decode_posted_alerts(&body, from_rules, &drop_counter)).await??;
     let IntakeReport { invalid, table_full, over_limit } = alerting.put_alerts(alerts).await?;
 
     let mut errors = Vec::new();
@@ -199,13 +199,13 @@ pub(crate) async fn post_alerts(
 mod tests {
     use super::*;
 
-    fn parse_alert(json: &str) -> Result<Alert, RequestRejection> {
+    fn parse_posted_alert_json(json: &str) -> Result<Alert, RequestRejection> {
         parse_json_body::<Object<PostedAlert>>(json.as_bytes(), "alerts")?.0.to_alert(0, false)
     }
 
     #[test]
     fn posted_alerts_are_decoded_as_leniently_as_in_go() {
-        let alert = parse_alert(
+        let alert = parse_posted_alert_json(
             r#"{"Labels": {"a": "0", "a": "1", "b": null, "": ""}, "LABELS": {"C": "2"}, "annotations": {"log": null},
                 "StartsAt": "1970-01-02", "startsAt": null, "endsAt": null, "generatorUrl": "http://x",
                 "updatedAt": 5, "unknown": [1e999, {}]} trailing"#,
@@ -230,7 +230,7 @@ mod tests {
             (r#"[{"a": "b"}]"#, 400),
         ] {
             assert!(
-                matches!(parse_alert(json), Err(RequestRejection::Schema(code, _)) if code == expected),
+                matches!(parse_posted_alert_json(json), Err(RequestRejection::Schema(code, _)) if code == expected),
                 "{json}"
             );
         }

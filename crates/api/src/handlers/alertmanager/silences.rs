@@ -12,11 +12,11 @@ use model::{MatchOp, Matcher};
 use query::LocalRegion;
 use serde::de::MapAccess;
 
-use super::go_json::{Fields, Object, read_json_string_map, skip_value};
+use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
 use super::{
-    RequestRejection, alerting_handle_for_tenant, bool_param_or_true, format_date_time, parse_json_body,
+    RequestRejection, tenant_alertmanager_if_enabled, parse_bool_param_defaulting_to_true, format_date_time, parse_json_body,
     parse_matchers_param, parse_posted_time, push_json_string_field, push_json_string_map, read_json_body,
-    require_alerting_handle,
+    require_alertmanager_for_request,
 };
 use crate::encode::{push_json_array, push_json_string};
 use crate::handlers::region_matchers::is_region_matcher;
@@ -25,7 +25,7 @@ use crate::http::offload::run_on_query_thread;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-fn push_silence(out: &mut String, silence: &Silence, now: i64) {
+fn push_silence_json(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#"{"id":"#);
     push_json_string(out, &silence.id);
     out.push_str(r#","status":{"state":"#);
@@ -59,7 +59,7 @@ fn push_silence(out: &mut String, silence: &Silence, now: i64) {
 
 pub(crate) fn silence_to_json(silence: &Silence) -> String {
     let mut text = String::new();
-    push_silence(&mut text, silence, 0);
+    push_silence_json(&mut text, silence, 0);
     text
 }
 
@@ -79,12 +79,12 @@ pub(crate) async fn list_silences(
 ) -> Result<Response, RequestRejection> {
     let filter = parse_matchers_param(&params, "filter").map_err(RequestRejection::bad_request)?;
     let states = [
-        (SilenceState::Active, bool_param_or_true(&params, "active")),
-        (SilenceState::Pending, bool_param_or_true(&params, "pending")),
-        (SilenceState::Expired, bool_param_or_true(&params, "expired")),
+        (SilenceState::Active, parse_bool_param_defaulting_to_true(&params, "active")),
+        (SilenceState::Pending, parse_bool_param_defaulting_to_true(&params, "pending")),
+        (SilenceState::Expired, parse_bool_param_defaulting_to_true(&params, "expired")),
     ];
     let now = state.clock.now_ms();
-    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+    let Some(alerting) = tenant_alertmanager_if_enabled(&state, &params) else {
         return Ok(json_response("[]".into()));
     };
     let mut silences = alerting.list_silences().await;
@@ -99,7 +99,7 @@ pub(crate) async fn list_silences(
         });
         silences.sort_by_key(|silence| silence_sort_key(silence, now));
         let mut out = String::new();
-        push_json_array(&mut out, &silences, |out, silence| push_silence(out, silence, now));
+        push_json_array(&mut out, &silences, |out, silence| push_silence_json(out, silence, now));
         out
     });
     Ok(json_response(text.await?))
@@ -121,13 +121,13 @@ pub(crate) async fn get_silence(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     validate_silence_id(&id)?;
-    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+    let Some(alerting) = tenant_alertmanager_if_enabled(&state, &params) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
     Ok(match alerting.get_silence(&id).await {
         Some(silence) => {
             let mut out = String::new();
-            push_silence(&mut out, &silence, state.clock.now_ms());
+            push_silence_json(&mut out, &silence, state.clock.now_ms());
             json_response(out)
         }
         None => StatusCode::NOT_FOUND.into_response(),
@@ -140,7 +140,7 @@ pub(crate) async fn expire_silence(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     validate_silence_id(&id)?;
-    let found = match alerting_handle_for_tenant(&state, &params) {
+    let found = match tenant_alertmanager_if_enabled(&state, &params) {
         Some(alerting) => alerting.expire_silence(&id).await?,
         None => false,
     };
@@ -180,7 +180,7 @@ impl Fields for PostedSilence {
             "comment" => self.comment = map.next_value()?,
             "annotations" => read_json_string_map(&mut self.annotations, map)?,
             "timeintervals" => self.time_intervals = map.next_value()?,
-            _ => skip_value(map)?,
+            _ => skip_unknown_json_field(map)?,
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Fields for PostedMatcher {
             "value" => self.value = map.next_value()?,
             "isregex" => self.is_regex = map.next_value()?,
             "isequal" => self.is_equal = map.next_value()?,
-            _ => skip_value(map)?,
+            _ => skip_unknown_json_field(map)?,
         }
         Ok(())
     }
@@ -294,14 +294,14 @@ pub(crate) async fn post_silence(
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
-    let alerting = require_alerting_handle(&state, &parts)?;
+    let alerting = require_alertmanager_for_request(&state, &parts)?;
     let id = new_silence_id(&params)?;
     let silence = read_and_validate_silence(&state, Request::from_parts(parts, body)).await?;
-    store_silence(&state, &alerting, &params, silence, id).await
+    store_posted_silence(&state, &alerting, &params, silence, id).await
 }
 
 /// Stores a posted silence, under `id` if it is a new one, and responds with its ID.
-pub(crate) async fn store_silence(
+pub(crate) async fn store_posted_silence(
     state: &ApiState,
     alerting: &Alerting,
     params: &Params,

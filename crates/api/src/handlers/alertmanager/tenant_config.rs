@@ -18,7 +18,7 @@ use crate::state::{AlertmanagerConfigStore, ApiState, SharedState};
 /// The maximum size of a tenant's Alertmanager configuration, including its templates.
 const MAX_BYTES: usize = 1 << 20;
 
-fn config_store_and_tenant(
+fn resolve_alertmanager_config_store_and_tenant(
     state: &ApiState,
     request: &Parts,
 ) -> Result<(Arc<dyn AlertmanagerConfigStore>, TenantId), ApiError> {
@@ -32,7 +32,7 @@ fn config_store_and_tenant(
 
 /// Returns the configuration to `mimirtool` and to clients that request YAML, and the list of
 /// alerts to all others.
-pub(crate) async fn get_config_or_alerts(
+pub(crate) async fn serve_alertmanager_config_or_alert_list(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -48,7 +48,7 @@ pub(crate) async fn get_config_or_alerts(
 
     // Reading the Alertmanager configuration requires the admin role, because it contains secrets.
     request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
-    let (store, tenant) = config_store_and_tenant(&state, &request.into_parts().0)?;
+    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request.into_parts().0)?;
     let not_found =
         || ApiError::new(ErrorKind::NotFound, format!("tenant {tenant} has no Alertmanager configuration"));
     let headers = [(header::CONTENT_TYPE, "application/yaml"), (header::CACHE_CONTROL, "no-store")];
@@ -60,7 +60,7 @@ pub(crate) async fn set_tenant_config(
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     let (parts, body) = request.into_parts();
-    let (store, tenant) = config_store_and_tenant(&state, &parts)?;
+    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &parts)?;
     store
         .set_alertmanager_config(
             tenant,
@@ -74,7 +74,7 @@ pub(crate) async fn delete_tenant_config(
     State(state): SharedState,
     request: Parts,
 ) -> Result<StatusCode, ApiError> {
-    let (store, tenant) = config_store_and_tenant(&state, &request)?;
+    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request)?;
     store.set_alertmanager_config(tenant, None).await?;
     Ok(StatusCode::OK)
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::reads::ReadsByName;
 use super::{
-    DAY_MS, count_series, parse_row_limit, select_top_ranked_names, series_count_request, suggestions,
+    DAY_MS, count_series, parse_row_limit, top_names_by_descending_rank, series_count_request, suggestions,
 };
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
@@ -112,7 +112,7 @@ impl DayComparison {
         );
 
         let rows =
-            select_top_ranked_names(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
+            top_names_by_descending_rank(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
                 let mut matchers = self.matchers.clone();
                 matchers.retain(|matcher| matcher.name() != label);
                 matchers.push(Matcher::equal(label, value));
@@ -136,7 +136,7 @@ impl DayComparison {
             let before = previous.labels.get(name).map_or(0, |(_, values)| *values);
             (name.as_str(), (self.series_growth_sort_key(values, before), values, before, series))
         });
-        let labels = select_top_ranked_names(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
+        let labels = top_names_by_descending_rank(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
             json!({"name": name, "values": values, "previous": before, "series": series})
         });
 

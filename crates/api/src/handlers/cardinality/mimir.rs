@@ -12,7 +12,7 @@ use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
 use super::{
-    count_series, parse_row_limit, parse_selector_param, select_top_ranked_names, series_count_request,
+    count_series, parse_row_limit, parse_selector_param, top_names_by_descending_rank, series_count_request,
 };
 use crate::encode::{push_json_array, push_labels};
 use crate::error::ApiError;
@@ -37,13 +37,13 @@ fn parse_cardinality_request(state: &ApiState, params: &Params) -> Result<Cardin
     }
 }
 
-fn parse_required_selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
+fn parse_required_selector_param(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
     Some(parse_selector_param(state, params)?)
         .filter(|matchers| !matchers.is_empty())
         .ok_or_else(|| ApiError::invalid_parameter("selector", "it is required"))
 }
 
-pub(super) async fn label_names_cardinality(
+pub(super) async fn serve_label_names_cardinality(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -56,7 +56,7 @@ pub(super) async fn label_names_cardinality(
     .labels;
     let response = run_on_query_thread(move || {
         let largest =
-            select_top_ranked_names(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
+            top_names_by_descending_rank(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
                 .into_iter();
         json!({
             "label_values_count_total": labels.values().map(|(_, values)| values).sum::<u64>(),
@@ -67,7 +67,7 @@ pub(super) async fn label_names_cardinality(
     Ok(json_response(response.await?.to_string()))
 }
 
-pub(super) async fn label_values_cardinality(
+pub(super) async fn serve_label_values_cardinality(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -95,9 +95,9 @@ pub(super) async fn label_values_cardinality(
             .by_value
             .iter()
             .map(|(name, values)| (name.as_str(), values.iter().map(|value| value.1).sum::<u64>()));
-        let labels = select_top_ranked_names(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
+        let labels = top_names_by_descending_rank(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
             let values = &report.by_value[name];
-            let largest = select_top_ranked_names(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
+            let largest = top_names_by_descending_rank(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
             let largest = Value::from_iter(largest.map(|(value, series)| json!({"label_value": value, "series_count": series})));
             json!({"label_name": name, "label_values_count": values.len(), "series_count": series, "cardinality": largest})
         });
@@ -110,7 +110,7 @@ pub(super) async fn list_active_series(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let selectors = vec![parse_required_selector(&state, &params)?];
+    let selectors = vec![parse_required_selector_param(&state, &params)?];
     let series = state
         .local_frontend
         .lookup_series(
@@ -128,12 +128,12 @@ pub(super) async fn list_active_series(
     Ok(json_response(response.await?))
 }
 
-pub(super) async fn active_histogram_metrics(
+pub(super) async fn serve_active_histogram_metrics(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
     let selections = vec![RawSelection {
-        matchers: parse_required_selector(&state, &params)?,
+        matchers: parse_required_selector_param(&state, &params)?,
         range: recent_time_range(&state, ACTIVE_MS),
     }];
     let options = Options { is_internal: true, ..Options::for_tenant(params.tenant()) };

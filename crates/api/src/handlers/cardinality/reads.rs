@@ -10,7 +10,7 @@ use model::{METRIC_NAME, TenantId, TimeRange};
 use query::{Options, ReadCount};
 use serde_json::{Value, json};
 
-use super::{DAY_MS, select_top_ranked_names};
+use super::{DAY_MS, top_names_by_descending_rank};
 use crate::error::ApiError;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
@@ -84,7 +84,7 @@ pub(super) async fn metric_names_stats(
         let matching = names
             .iter()
             .filter(|name| reads.metric_read_count(name).0 <= max_reads && pattern.is_match(name));
-        let records = select_top_ranked_names(matching.map(|name| (name, Reverse(reads.metric_read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
+        let records = top_names_by_descending_rank(matching.map(|name| (name, Reverse(reads.metric_read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
             json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": last_read / 1000})
         });
         json!({

@@ -36,14 +36,14 @@ fn quote_yaml(text: &str) -> String {
 
 /// Returns a relabeling rule for the series that `matchers` select, or `None` if one is negated,
 /// which a single rule cannot express.
-fn relabel_config_yaml(matchers: &[Matcher], action: &str) -> Option<String> {
+fn format_metric_relabel_config_yaml(matchers: &[Matcher], action: &str) -> Option<String> {
     let pattern = |matcher: &Matcher| match matcher.match_op() {
         MatchOp::Equal => {
             let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
             Some(matcher.value().chars().flat_map(escape).collect())
         }
-        // A regex with anchors cannot be used, because they would not match inside the joined
-        // values of the source labels.
+        // A regex matcher with `^` or `$` cannot be converted: the relabeling regex is matched
+        // against the concatenated label values, in the middle of which an anchor would not match.
         MatchOp::Regex if !matcher.value().contains(['^', '$']) => Some(format!("(?:{})", matcher.value())),
         _ => None,
     };
@@ -58,7 +58,7 @@ const GUESSED_TYPE_NOTE: &str = "No metadata states the type of this metric, so 
 
 /// Returns the stream aggregation outputs that suit the type of `metric`, if its metadata has
 /// exactly one type.
-async fn aggregation_outputs_for_metric(
+async fn suggest_aggregation_outputs_for_metric(
     state: &ApiState,
     request: &CardinalityRequest,
     metric: &str,
@@ -111,7 +111,7 @@ pub(super) async fn suggest_series_reductions(
     {
         let selector = quote_yaml(&format_selector(&matchers));
         let name = quote_yaml(label);
-        let known_output = aggregation_outputs_for_metric(state, request, metric).await?;
+        let known_output = suggest_aggregation_outputs_for_metric(state, request, metric).await?;
         let (output, note) = match known_output {
             Some(output) => (output, KNOWN_TYPE_NOTE),
             None if metric.ends_with("_total") || metric.ends_with("_bucket") => ("total", GUESSED_TYPE_NOTE),
@@ -143,13 +143,13 @@ pub(super) async fn suggest_series_reductions(
         add(
             format!("Remove the label {label}"),
             note,
-            relabel_config_yaml(&matchers, &action),
+            format_metric_relabel_config_yaml(&matchers, &action),
             report.focus.series_without,
         );
     }
 
     let note = "Add it to the scrape job, or to write_relabel_configs of the sender.";
-    add("Drop these series".to_owned(), note, relabel_config_yaml(&matchers, "action: drop"), 0);
+    add("Drop these series".to_owned(), note, format_metric_relabel_config_yaml(&matchers, "action: drop"), 0);
     Ok(suggestions)
 }
 
@@ -158,14 +158,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suggestions_escape_label_names_and_values() {
+    fn cardinality_reduction_suggestions_escape_label_names_and_values() {
         let matchers = [Matcher::equal(METRIC_NAME, "a.b"), Matcher::equal("x y", "it's (\"c\")")];
         assert_eq!(format_selector(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
-        assert!(relabel_config_yaml(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
+        assert!(format_metric_relabel_config_yaml(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
         assert_eq!(
             format_selector(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
             r#"m_total{job="a"}"#
         );
-        assert_eq!(relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
+        assert_eq!(format_metric_relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
     }
 }

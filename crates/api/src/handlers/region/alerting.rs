@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::alerting_call::{AlertingCall, ListFilter};
 use super::lists::{add_region_label, is_global_alert, json_array_field_mut};
 use super::sources::{self, RegionSource};
-use super::{MISSING_REGIONS_HEADER, select_frontend_for_region_request, with_missing_regions_header};
+use super::{MISSING_REGIONS_HEADER, select_query_frontend_for_federated_request, with_missing_regions_header};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::region_matchers::{self, is_region_matcher};
@@ -29,7 +29,7 @@ use crate::http::body::json_response;
 use crate::params::{Params, alerting_tenant};
 use crate::state::ApiState;
 
-/// The parameters that are forwarded to each region unchanged.
+/// The query parameters of the Alertmanager API that are forwarded to each region unchanged.
 const FORWARDED_PARAMS: [&str; 10] = [
     "filter",
     "receiver",
@@ -81,9 +81,9 @@ async fn dispatch_multi_region_request(
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
     params.parse_bool_flag("all_regions")?;
-    select_frontend_for_region_request(&state, &params)?;
+    select_query_frontend_for_federated_request(&state, &params)?;
 
-    let sources = sources::regions_for_request(&state, &params)?;
+    let sources = sources::list_regions_and_validate_region_param(&state, &params)?;
     let tenant = alerting_tenant(&parts, &state)?;
     let all_regions =
         MultiRegionRequest { state, params, sources, tenant, missing: MissingRegions::default() };
@@ -110,16 +110,16 @@ struct MultiRegionRequest {
 
 type Responses<'s> = Vec<(&'s RegionSource, Value)>;
 
-/// Whether the region matchers among `matchers` select `source`. A nested federation is always
-/// selected, because it applies them to its own regions.
-fn matchers_select_region(matchers: &[Matcher], source: &RegionSource) -> bool {
-    source.is_federation || region_matchers::selects_local_alerts(matchers, &source.name)
+/// Whether the region matchers among `matchers` select the region `source`. A source that is itself
+/// a federation of regions is always selected, because it applies the matchers to its own regions.
+fn alert_matchers_select_region(matchers: &[Matcher], source: &RegionSource) -> bool {
+    source.is_federation || region_matchers::matchers_select_local_alerts_of_region(matchers, &source.name)
 }
 
-/// Whether the region matchers among `matchers` select a global alert, by the same rules as in a
-/// silence.
+/// Whether the region matchers among `matchers` select a global alert (one whose rule queries
+/// several regions). The matchers are interpreted as in a silence.
 fn matchers_select_global_alert(matchers: &[Matcher], alert: &Value) -> bool {
-    region_matchers::selects_global_alerts(
+    region_matchers::matchers_select_global_alerts_of_region(
         matchers,
         alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default(),
     )
@@ -201,8 +201,9 @@ impl MultiRegionRequest {
             .collect()
     }
 
-    /// Returns the values of the parameters `names` that are sent to `source`. Matchers on the
-    /// region are only passed to federations, because the alerts of a region have no region label.
+    /// Returns the values of the request parameters `names` to forward to the region `source`.
+    /// Matchers on the region label are forwarded only to a source that is itself a federation of
+    /// regions, because a single region's alerts lack that label.
     fn filter_params_for_region(&self, source: &RegionSource, names: &[&str]) -> ListFilter {
         let is_on_region =
             |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
@@ -218,7 +219,7 @@ impl MultiRegionRequest {
     ) -> Result<Responses<'_>, RequestRejection> {
         let filter = self.parse_filter_matchers()?;
         self.send_alertmanager_call_to_regions(|source| {
-            (source.is_selected_by_params(&self.params) && matchers_select_region(&filter, source))
+            (source.is_selected_by_params(&self.params) && alert_matchers_select_region(&filter, source))
                 .then(|| list_call(self.filter_params_for_region(source, &FORWARDED_PARAMS)))
         })
         .await
@@ -304,7 +305,7 @@ fn merge_group_alerts(group: &mut Value, other: &mut Value) {
 /// Adds the region label to an alert or an alert group. Fingerprints are salted with the region, so
 /// that identical alerts from two regions get different fingerprints.
 fn add_region_to_alert(item: &mut Value, region: &str) {
-    let salt = alert::fingerprint(&Labels::empty().with_label(REGION_LABEL, region));
+    let salt = alert::fingerprint_alert_labels(&Labels::empty().with_label(REGION_LABEL, region));
     let add_salt = |fingerprint: &mut Value| {
         if let Some(number) = fingerprint.as_str().and_then(|text| u64::from_str_radix(text, 16).ok()) {
             *fingerprint = format!("{:016x}", number ^ salt).into();

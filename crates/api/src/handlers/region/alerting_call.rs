@@ -21,7 +21,7 @@ use crate::error::alertmanager::RequestRejection;
 use crate::handlers::alertmanager::forward::{
     ForwardedRequestHead, can_serve_alerting_locally, send_to_lease_holder,
 };
-use crate::handlers::alertmanager::{self, require_alerting_handle_for_tenant, silences};
+use crate::handlers::alertmanager::{self, require_alertmanager_for_tenant, silences};
 use crate::handlers::rules;
 use crate::params::Params;
 use crate::state::ApiState;
@@ -192,15 +192,15 @@ async fn call_local_alertmanager_handler(
         AlertingCall::GetSilence(id) => silences::get_silence(shared, Path(id), params).await,
         AlertingCall::ExpireSilence(id) => silences::expire_silence(shared, Path(id), params).await,
         AlertingCall::SetSilence { new_id, .. } => {
-            let alerting = require_alerting_handle_for_tenant(state, params.alerting_tenant.clone())?;
+            let alerting = require_alertmanager_for_tenant(state, params.alerting_tenant.clone())?;
             let silence = silences::decode_posted_silence(state, body)?;
-            silences::store_silence(state, &alerting, &params, silence, new_id).await
+            silences::store_posted_silence(state, &alerting, &params, silence, new_id).await
         }
         AlertingCall::ListRegionSilences { .. } => {
             stored_silences::list_region_silences(shared, params).await
         }
         AlertingCall::StoreMissedSilences(_) => {
-            let alerting = require_alerting_handle_for_tenant(state, params.alerting_tenant)?;
+            let alerting = require_alertmanager_for_tenant(state, params.alerting_tenant)?;
             stored_silences::validate_and_store_missed_silences(&alerting, body).await
         }
     }

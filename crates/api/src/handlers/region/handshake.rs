@@ -14,9 +14,10 @@ use crate::error::{ApiError, ErrorKind};
 use crate::params::Params;
 use crate::state::ApiState;
 
-/// Rejects frontend requests that would loop or cross tenants, and identifies this cluster in the
-/// responses to all other frontend requests.
-pub(crate) async fn validate_frontend_and_identify_cluster(
+/// Rejects requests from a multi-region query frontend that would cause a query loop or reach
+/// another tenant's data. Adds this cluster's id as a header to the responses to its other
+/// requests.
+pub(crate) async fn validate_frontend_request_and_add_cluster_id_header(
     State(state): State<Arc<ApiState>>,
     request: Request,
     next: Next,

@@ -13,7 +13,7 @@ use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
 use super::sources::{self, RegionSource, buffer_response};
-use super::{partial_success_response, select_frontend_for_region_request};
+use super::{partial_success_response, select_query_frontend_for_federated_request};
 use crate::error::ApiError;
 use crate::handlers::rules::{RuleFilter, unknown_page_token_error};
 use crate::params::Params;
@@ -40,8 +40,8 @@ impl RegionResponses {
         params: &Params,
         name: &str,
     ) -> Result<Option<Self>, ApiError> {
-        select_frontend_for_region_request(state, params)?;
-        let mut regions = sources::regions_for_request(state, params)?;
+        select_query_frontend_for_federated_request(state, params)?;
+        let mut regions = sources::list_regions_and_validate_region_param(state, params)?;
         regions.retain(|region| region.is_selected_by_params(params));
         if regions.is_empty() || params.parse_bool_flag("own")? {
             return Ok(None);
@@ -120,7 +120,7 @@ impl RegionResponses {
         merged
     }
 
-    fn into_response_with_data(self, data: &Value) -> Response {
+    fn into_api_success_response(self, data: &Value) -> Response {
         partial_success_response(&self.missing, self.warnings, |out| out.push_str(&data.to_string()))
     }
 }
@@ -173,7 +173,7 @@ pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Re
     alerts.sort_by_key(|alert| is_global_alert(alert) && alert["state"] != "firing");
     let mut seen = BTreeSet::new();
     alerts.retain(|alert| !is_global_alert(alert) || seen.insert(alert["labels"].to_string()));
-    Ok(regions.into_response_with_data(&json!({"alerts": alerts})))
+    Ok(regions.into_api_success_response(&json!({"alerts": alerts})))
 }
 
 pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -193,7 +193,7 @@ pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> R
     {
         counts[pool] = counts[pool].as_u64().unwrap_or(0).saturating_add(count.as_u64().unwrap_or(0)).into();
     }
-    Ok(regions.into_response_with_data(
+    Ok(regions.into_api_success_response(
         &json!({"activeTargets": active, "droppedTargets": dropped, "droppedTargetCounts": counts}),
     ))
 }
@@ -209,7 +209,7 @@ pub(crate) async fn list_scrape_pools(
     let mut pools = regions.concatenate_region_lists("scrapePools", |_, _| ());
     pools.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
     pools.dedup();
-    Ok(regions.into_response_with_data(&json!({"scrapePools": pools})))
+    Ok(regions.into_api_success_response(&json!({"scrapePools": pools})))
 }
 
 fn add_region_to_rule_group(group: &mut Value, region: &str) {
@@ -263,5 +263,5 @@ pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Res
         groups.truncate(filter.group_limit);
     }
     data["groups"] = groups.into();
-    Ok(regions.into_response_with_data(&data))
+    Ok(regions.into_api_success_response(&data))
 }

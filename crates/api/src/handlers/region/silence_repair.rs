@@ -72,7 +72,7 @@ async fn send_missed_silences(
     let default_tenant = state.settings.default_tenant.as_str();
     let mut outcome = Ok(0);
     for (tenant, mut silences) in
-        latest.versions_missed_by_region(&source.name, stored, default_tenant, state.clock.now_ms())
+        latest.silence_updates_missed_by_region(&source.name, stored, default_tenant, state.clock.now_ms())
     {
         // All clusters without a configured region name use the same default name, so a silence
         // scoped to that name may be meant for another cluster. Such a cluster therefore gets only
@@ -91,16 +91,16 @@ async fn send_missed_silences(
     outcome
 }
 
-/// Sends a region the silences of `trusted` that it lacks. Fails if there are none, but the region
-/// lacks silences of `all` that only untrusted regions have.
-async fn send_missed_trusted_silences(
+/// Sends a region the silences from trusted regions (`trusted`) that it lacks. Fails if there are
+/// none to send, but the region still lacks silences that only untrusted regions have.
+async fn send_missed_silences_from_trusted_regions(
     state: &Arc<ApiState>,
     source: &RegionSource,
     stored: &RegionSilences,
     (all, trusted): (&LatestSilences, &LatestSilences),
 ) -> Result<usize, String> {
     let sent = send_missed_silences(state, source, stored, trusted).await?;
-    let missed = all.versions_missed_by_region(
+    let missed = all.silence_updates_missed_by_region(
         &source.name,
         stored,
         state.settings.default_tenant.as_str(),
@@ -158,8 +158,9 @@ impl SilenceRepair {
         }
         let polled = join_all(polls).await;
 
-        // Only the silences in `trusted` may be sent with this node's credentials, because a
-        // region's administrators must not gain this node's permissions in other regions.
+        // Only silences from trusted regions, or that are safe to propagate, may be sent with this
+        // node's credentials. Otherwise a region's administrators would gain this node's
+        // permissions in other regions.
         let mut trusted = latest.clone();
         let now = state.clock.now_ms();
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
@@ -178,7 +179,7 @@ impl SilenceRepair {
             repairs.push(async move {
                 let outcome = match region.last.state.as_ref().filter(|_| has_responded) {
                     Some(stored) if source.has_credentials => {
-                        send_missed_trusted_silences(state, source, stored, (latest, trusted)).await
+                        send_missed_silences_from_trusted_regions(state, source, stored, (latest, trusted)).await
                     }
                     Some(stored) => send_missed_silences(state, source, stored, latest).await,
                     None => Ok(0),
@@ -208,7 +209,7 @@ pub(crate) async fn run_silence_repair_loop(state: Weak<ApiState>) {
             repair
                 .repair_region_silences(
                     &state,
-                    &sources::regions_including_local(&state),
+                    &sources::list_regions_including_local_cluster(&state),
                     LatestSilences::default(),
                 )
                 .await;

@@ -27,7 +27,7 @@ pub(super) struct RegionSource {
 
 /// Returns the configured regions, and this cluster if it is not among them. Returns an empty list
 /// on a node without regions.
-pub(super) fn regions_including_local(state: &ApiState) -> Vec<RegionSource> {
+pub(super) fn list_regions_including_local_cluster(state: &ApiState) -> Vec<RegionSource> {
     let listed = state.federation.regions().into_iter();
     let local_name = state.federation.find_local_region().map(|region| region.name);
     let mut sources: Vec<RegionSource> = listed
@@ -57,8 +57,8 @@ pub(super) fn regions_including_local(state: &ApiState) -> Vec<RegionSource> {
 }
 
 /// Returns the regions that a request may cover. Fails if `region[]` names an unknown one.
-pub(super) fn regions_for_request(state: &ApiState, params: &Params) -> Result<Vec<RegionSource>, ApiError> {
-    let mut sources = regions_including_local(state);
+pub(super) fn list_regions_and_validate_region_param(state: &ApiState, params: &Params) -> Result<Vec<RegionSource>, ApiError> {
+    let mut sources = list_regions_including_local_cluster(state);
     if sources.iter().any(|source| source.link.is_none()) && params.parse_bool_flag("nested")? {
         sources.retain(|source| source.link.is_some());
     }

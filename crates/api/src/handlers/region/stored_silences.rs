@@ -6,10 +6,10 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use serde_json::json;
 
-use super::select_frontend_for_region_request;
+use super::select_query_frontend_for_federated_request;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::alertmanager::silences::validate_silence_id;
-use crate::handlers::alertmanager::{alerting_handle_for_tenant, read_json_body, require_alerting_handle};
+use crate::handlers::alertmanager::{tenant_alertmanager_if_enabled, read_json_body, require_alertmanager_for_request};
 use crate::http::body::json_response;
 use crate::params::Params;
 use crate::state::SharedState;
@@ -19,8 +19,8 @@ pub(crate) async fn list_region_silences(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    select_frontend_for_region_request(&state, &params)?;
-    let response = match alerting_handle_for_tenant(&state, &params) {
+    select_query_frontend_for_federated_request(&state, &params)?;
+    let response = match tenant_alertmanager_if_enabled(&state, &params) {
         Some(alerting) => {
             alerting.respond_to_silence_poll(&state.settings.default_tenant, params.get("version")).await?
         }
@@ -30,19 +30,20 @@ pub(crate) async fn list_region_silences(
 }
 
 /// Stores the silence versions that this region has missed.
-pub(crate) async fn store_missed_silences(
+pub(crate) async fn store_silence_updates_missed_by_region(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    select_frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?;
-    let alerting = require_alerting_handle(&state, &parts)?;
+    select_query_frontend_for_federated_request(&state, &Params::from_url(&parts.uri)?)?;
+    let alerting = require_alertmanager_for_request(&state, &parts)?;
 
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
     validate_and_store_missed_silences(&alerting, &body).await
 }
 
-/// Validates and stores the silence versions in the JSON list `body`.
+/// Validates the silences in the JSON list `body`, and stores those that are newer than this
+/// region's copies.
 pub(super) async fn validate_and_store_missed_silences(
     alerting: &Alerting,
     body: &[u8],

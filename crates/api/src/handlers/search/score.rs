@@ -50,11 +50,11 @@ impl Search {
                 if text.starts_with(term) {
                     return Some(1.0);
                 }
-                let score = subsequence_score(term, text);
+                let score = best_subsequence_match_score(term, text);
                 (score > 0.0 && score >= self.threshold).then_some(score)
             }
             Algorithm::JaroWinkler => {
-                if let Some(score) = substring_score(term, text) {
+                if let Some(score) = substring_match_score(term, text) {
                     return Some(score);
                 }
                 if self.threshold == 0.0 {
@@ -69,7 +69,7 @@ impl Search {
 
 /// Scores a substring match by its position: from 1 at the start of the text down to 0.1 at its
 /// end.
-fn substring_score(term: &[char], text: &[char]) -> Option<f64> {
+fn substring_match_score(term: &[char], text: &[char]) -> Option<f64> {
     let position = text.windows(term.len()).position(|window| window == term)?;
     let last = text.len() - term.len();
     Some(if position == 0 { 1.0 } else { 1.0 - 0.9 * position as f64 / last as f64 })
@@ -78,7 +78,7 @@ fn substring_score(term: &[char], text: &[char]) -> Option<f64> {
 /// Returns the best subsequence score over all start positions. The score is the sum of the squared
 /// run lengths, minus the leading and inner gaps and half the trailing gap (as fractions of the
 /// text length). It is divided by the squared term length and scaled to stay below 1.
-fn subsequence_score(term: &[char], text: &[char]) -> f64 {
+fn best_subsequence_match_score(term: &[char], text: &[char]) -> f64 {
     let mut best = -1.0f64;
     for start in 0..(text.len() + 1).saturating_sub(term.len()) {
         if text[start] != term[0] {
@@ -86,13 +86,13 @@ fn subsequence_score(term: &[char], text: &[char]) -> f64 {
         }
         // If the search term does not match from this start position, it cannot match from a later
         // one either.
-        let Some(score) = subsequence_score_from(term, text, start) else { break };
+        let Some(score) = subsequence_match_score_from_position(term, text, start) else { break };
         best = best.max(score);
     }
     if best < 0.0 { 0.0 } else { best / (term.len() * term.len()) as f64 * 0.999 }
 }
 
-fn subsequence_score_from(term: &[char], text: &[char], start: usize) -> Option<f64> {
+fn subsequence_match_score_from_position(term: &[char], text: &[char], start: usize) -> Option<f64> {
     let gap_cost = 1.0 / text.len() as f64;
     let mut score = 0.0;
     let mut matched = 0;
@@ -146,14 +146,14 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
 mod tests {
     use super::*;
 
-    fn search_score(term: &str, text: &str, algorithm: Algorithm, threshold: f64) -> Option<f64> {
+    fn fuzzy_match_score_for_term(term: &str, text: &str, algorithm: Algorithm, threshold: f64) -> Option<f64> {
         Search::new(&[term], threshold, algorithm, true).best_match_score(text)
     }
 
     #[test]
     fn subsequence_score_rewards_runs_and_penalizes_gaps() {
         let assert_score = |term: &str, text: &str, expected: Option<f64>| {
-            let actual = search_score(term, text, Algorithm::Subsequence, 0.0);
+            let actual = fuzzy_match_score_for_term(term, text, Algorithm::Subsequence, 0.0);
             let same = match (actual, expected) {
                 (Some(a), Some(b)) => (a - b).abs() < 1e-9,
                 (a, b) => a == b,
@@ -172,18 +172,18 @@ mod tests {
         // half) of the text's 8 characters. The score is divided by the squared term length, 4.
         assert_score("nc", "node_cpu", Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999));
         assert_score("é", "caféé", Some((1.0 - 3.0 / 5.0 - 0.5 / 5.0) * 0.999));
-        assert_eq!(search_score("nc", "node_cpu", Algorithm::Subsequence, 0.5), None, "below the threshold");
+        assert_eq!(fuzzy_match_score_for_term("nc", "node_cpu", Algorithm::Subsequence, 0.5), None, "below the threshold");
     }
 
     #[test]
-    fn jaro_winkler_matches_substrings_and_similar_texts() {
-        assert_eq!(search_score("cpu", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9));
-        assert_eq!(search_score("ode", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9 / 5.0));
-        assert_eq!(search_score("martha", "marhta", Algorithm::JaroWinkler, 0.0), None);
+    fn jaro_winkler_search_matches_substrings_and_similar_texts() {
+        assert_eq!(fuzzy_match_score_for_term("cpu", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9));
+        assert_eq!(fuzzy_match_score_for_term("ode", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9 / 5.0));
+        assert_eq!(fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.0), None);
         // The textbook example of Jaro-Winkler similarity.
-        let similarity = search_score("martha", "marhta", Algorithm::JaroWinkler, 0.9).unwrap();
+        let similarity = fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.9).unwrap();
         assert!((similarity - 0.961_111).abs() < 1e-6, "{similarity}");
-        assert_eq!(search_score("abc", "xyz", Algorithm::JaroWinkler, 0.1), None);
+        assert_eq!(fuzzy_match_score_for_term("abc", "xyz", Algorithm::JaroWinkler, 0.1), None);
     }
 
     #[test]

@@ -62,13 +62,14 @@ pub(super) struct RequestScanner {
     /// The number of bytes of the current URL, after escaping, that have been passed on to the HTTP
     /// library.
     url_bytes: usize,
-    /// Whether the `?` of the URL has been seen. `line` then holds the end of the path.
+    /// Whether the scanner has passed the `?` that starts the URL's query string. If so, `line`
+    /// holds the end of the URL's path.
     in_query: bool,
 }
 
 /// Returns whether the HTTP library rejects `byte` in a URL or ends the URL there, while Go's
 /// server accepts it.
-fn needs_escaping(byte: u8) -> bool {
+fn url_byte_needs_escaping(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..)
 }
 
@@ -134,7 +135,7 @@ impl RequestScanner {
         }
 
         let before = self.url_bytes;
-        let is_escaped = needs_escaping(byte);
+        let is_escaped = url_byte_needs_escaping(byte);
         self.url_bytes += if is_escaped { 3 } else { 1 };
         let overflows = (before..self.url_bytes).contains(&MAX_URL_BYTES)
             && self.in_query
@@ -168,7 +169,7 @@ impl RequestScanner {
     fn scan_http_line_byte(&mut self, byte: u8) {
         let is_end = byte == if self.part == Part::Method { b' ' } else { b'\n' };
         if !is_end {
-            // Empty lines may precede a request.
+            // Ignore line breaks before the HTTP method, because empty lines may precede a request.
             let is_leading_newline =
                 self.part == Part::Method && self.line.is_empty() && matches!(byte, b'\r' | b'\n');
             if self.line.len() == MAX_LINE_BYTES {
@@ -198,7 +199,7 @@ impl RequestScanner {
                 BodyLength::Bytes(count) => Part::Body(count),
                 BodyLength::Chunked => Part::ChunkLength,
             },
-            Part::Headers => match parse_length_header(text, is_complete) {
+            Part::Headers => match parse_http_body_length_header(text, is_complete) {
                 Ok(length) => {
                     if self.length != BodyLength::Chunked {
                         self.length = length.unwrap_or(self.length);
@@ -207,7 +208,7 @@ impl RequestScanner {
                 }
                 Err(()) => Part::Unrecognized,
             },
-            Part::ChunkLength => match parse_chunk_length(text) {
+            Part::ChunkLength => match parse_http_chunk_size(text) {
                 Some(0) => Part::Trailers,
                 Some(count) => Part::Chunk(count),
                 None => Part::Unrecognized,
@@ -221,7 +222,7 @@ impl RequestScanner {
 
 /// Returns the body length that a header line declares, or `None` for other headers. Fails on an
 /// unsupported value.
-fn parse_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLength>, ()> {
+fn parse_http_body_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLength>, ()> {
     let Some(colon) = line.iter().position(|byte| *byte == b':') else { return Ok(None) };
     let name = &line[..colon];
     let value = line[colon + 1..].trim_ascii();
@@ -239,7 +240,7 @@ fn parse_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLeng
     Ok(None)
 }
 
-fn parse_chunk_length(line: &[u8]) -> Option<u64> {
+fn parse_http_chunk_size(line: &[u8]) -> Option<u64> {
     let digits = line.split(|byte| *byte == b';').next()?.trim_ascii();
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
@@ -254,28 +255,28 @@ mod tests {
         scanner.escape_urls(bytes).unwrap_or_else(|| bytes.to_vec())
     }
 
-    fn assert_escaped(input: &str, expected: &str) {
+    fn assert_request_urls_escaped(input: &str, expected: &str) {
         let actual = escape_urls_or_copy_input(&mut RequestScanner::default(), input.as_bytes());
         assert_eq!(String::from_utf8_lossy(&actual), expected);
     }
 
     #[test]
-    fn the_rest_of_a_long_query_moves_into_a_header() {
+    fn excess_of_an_overlong_request_url_is_moved_into_a_header() {
         let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL_BYTES - 22));
         let input = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
         let expected = format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
-        assert_escaped(&input.repeat(2), &expected.repeat(2));
+        assert_request_urls_escaped(&input.repeat(2), &expected.repeat(2));
         let other = format!("GET /api/v2/alerts?filter={start} HTTP/1.1\r\n\r\n");
-        assert_escaped(&other, &other);
+        assert_request_urls_escaped(&other, &other);
     }
 
     #[test]
-    fn only_urls_are_escaped() {
-        assert_escaped(
+    fn request_urls_are_escaped_but_headers_and_bodies_are_not() {
+        assert_request_urls_escaped(
             "\r\nGET /q?query=up{a=\"é\"}<1#`x HTTP/1.1\r\nhost: \"<x>\"\r\n\r\nGET /a\"b HTTP/1.1\r\n\r\n",
             "\r\nGET /q?query=up{a=%22%C3%A9%22}%3C1%23%60x HTTP/1.1\r\nhost: \"<x>\"\r\n\r\nGET /a%22b HTTP/1.1\r\n\r\n",
         );
-        assert_escaped(
+        assert_request_urls_escaped(
             "POST /\" HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /\" HTTP/1.1\r\n\r\n",
             "POST /%22 HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /%22 HTTP/1.1\r\n\r\n",
         );
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn unrecognized_input_passes_through_unchanged() {
+    fn url_escaping_leaves_input_that_is_not_valid_http1_unchanged() {
         for text in [
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET /\" HTTP/1.1\r\n",
             "GET /\nGET /\" HTTP/1.1\r\n",
@@ -292,7 +293,7 @@ mod tests {
             "POST / HTTP/1.1\r\ntransfer-encoding: gzip\r\n\r\nGET /\" HTTP/1.1\r\n",
             "\x16\x03\x01 \" \r\n",
         ] {
-            assert_escaped(text, text);
+            assert_request_urls_escaped(text, text);
         }
         let mut http2 = RequestScanner::default();
         escape_urls_or_copy_input(&mut http2, b"PRI * HTTP/2.0\r\n");
@@ -300,7 +301,7 @@ mod tests {
     }
 
     /// Generates a request whose body resembles further requests, together with its escaped form.
-    fn raw_and_escaped_request_strategy() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
+    fn arbitrary_http_request_with_escaped_form() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
         let body = prop::collection::vec(prop::sample::select(b"GET /\" \r\n<0a".to_vec()), 0..40);
         (body, 0..3usize, prop::sample::select(vec!["/x", "/\"<", "/a>b"])).prop_map(|(body, kind, url)| {
             let rest = match kind {
@@ -328,7 +329,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn escaping_is_independent_of_read_boundaries(requests in prop::collection::vec(raw_and_escaped_request_strategy(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
+        fn url_escaping_is_independent_of_how_the_stream_is_split_into_reads(requests in prop::collection::vec(arbitrary_http_request_with_escaped_form(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
             let (input, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
             let input = input.concat();
             let expected = expected.concat();

@@ -16,7 +16,7 @@ const RST_STREAM: u8 = 0x03;
 /// The size of an HTTP/2 frame header: length (3 bytes), type, flags and stream ID (4 bytes).
 const FRAME_HEADER_BYTES: usize = 9;
 
-/// Tracks the position in a stream of outgoing HTTP/2 frames.
+/// Tracks the position in a stream of outgoing HTTP/2 frames, to find the stream resets among them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ResetScanner {
     header: [u8; FRAME_HEADER_BYTES],
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_protocol_error_resets_are_found() {
+    fn only_http2_stream_resets_with_protocol_error_are_found() {
         let frames = [
             encode_http2_frame(4, &[]),
             encode_http2_frame(0, &[0, 0, 0, 1, 3, 0, 0, 1]),

@@ -71,7 +71,7 @@ pub fn apply_reloaded_config(source: &WebSource, loaded: Result<Web, String>) ->
         if loaded.tls.is_some() != before.tls.is_some() {
             return Err("enabling or disabling TLS requires a restart".to_owned());
         }
-        if let Some(weakening) = find_weakened_protection(&before.settings, &loaded.settings) {
+        if let Some(weakening) = find_weakened_web_access_control(&before.settings, &loaded.settings) {
             return Err(format!(
                 "{weakening}; a reload rejects this change, because a partly written or truncated file looks the same. If it is \
                  intended, restart the node"
@@ -85,7 +85,7 @@ pub fn apply_reloaded_config(source: &WebSource, loaded: Result<Web, String>) ->
 }
 
 /// Describes how `after` admits clients that `before` rejected, or returns `None` if it does not.
-fn find_weakened_protection(before: &WebSettings, after: &WebSettings) -> Option<String> {
+fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -> Option<String> {
     if !before.users.is_empty() && !after.requires_credentials() {
         let count = before.users.len();
         return Some(format!(
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_that_admit_more_clients_weaken_protection() {
+    fn web_config_change_counts_as_weakening_only_if_it_admits_more_clients() {
         let tls = |client_auth, sans: Option<&str>| {
             let client_allowed_sans = sans.map(|name| vec![name.to_owned()]);
             Some(TlsServerSettings { client_auth, client_allowed_sans, ..TlsServerSettings::default() })
@@ -177,13 +177,13 @@ mod tests {
             (test_web_settings(&["a"], &[], tls(Verify, Some("y"))), None),
             (test_web_settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))), None),
         ] {
-            let actual = find_weakened_protection(&full, &after);
+            let actual = find_weakened_web_access_control(&full, &after);
             assert_eq!(actual.is_some(), expected.is_some(), "{actual:?}");
             assert!(actual.unwrap_or_default().contains(expected.unwrap_or("")), "{expected:?}");
         }
 
         let unprotected = WebSettings::default();
-        assert_eq!(find_weakened_protection(&unprotected, &full), None);
-        assert_eq!(find_weakened_protection(&unprotected, &unprotected), None);
+        assert_eq!(find_weakened_web_access_control(&unprotected, &full), None);
+        assert_eq!(find_weakened_web_access_control(&unprotected, &unprotected), None);
     }
 }

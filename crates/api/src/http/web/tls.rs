@@ -256,7 +256,7 @@ impl ClientCertVerifier for SanVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(cert, chain, now)?;
-        if certs::alternative_names(cert).iter().any(|name| self.allowed.contains(name)) {
+        if certs::certificate_subject_alt_names(cert).iter().any(|name| self.allowed.contains(name)) {
             return Ok(verified);
         }
         Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))

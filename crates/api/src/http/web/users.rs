@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cache_is_bounded_and_invalid_credentials_do_not_evict_valid_ones() {
+    async fn basic_auth_cache_is_bounded_and_invalid_credentials_do_not_evict_valid_ones() {
         let users = test_users();
         users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await.unwrap();
         for n in 0..MAX_CACHED {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use model::METRIC_NAME;
 use promql::ast::{Extended, Modifiers, Selector};
-use promql::quote::quote;
+use promql::quote::quote_go_string;
 use promql::{Expr, ParseOptions, ValueType};
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ pub(super) struct InputExpression {
 impl InputExpression {
     /// Returns selectors for the series that the expression reads or records, without ranges and
     /// offsets.
-    pub(super) fn read_and_recorded_selectors(&self) -> Vec<String> {
+    pub(super) fn input_and_output_series_selectors(&self) -> Vec<String> {
         let read = self.expr.iter().flat_map(Expr::all_selectors).map(|(selector, _)| {
             Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() }
                 .to_string()
@@ -35,7 +35,7 @@ impl InputExpression {
             Ok(expr) if matches!(expr.all_selectors()[..], [(selector, _)] if selector.name == *name) => {
                 name.clone()
             }
-            _ => format!("{{{METRIC_NAME}={}}}", quote(name)),
+            _ => format!("{{{METRIC_NAME}={}}}", quote_go_string(name)),
         });
         read.chain(recorded).collect()
     }

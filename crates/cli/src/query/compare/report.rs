@@ -85,7 +85,7 @@ impl Report {
 
         if self.json {
             let line = json!({"check": subject.display_name(), "outcome": name, "origin": origin, "expr": expr, "details": details});
-            return print_json(&line);
+            return print_json_line(&line);
         }
 
         if name == "equal" || (subject, name) == (ComparisonKind::History, "empty") {
@@ -162,7 +162,7 @@ fn print_escaped_line(line: &str) -> Result<(), String> {
     write_stdout(&format!("{}\n", escape_for_terminal(line)))
 }
 
-fn print_json(value: &Value) -> Result<(), String> {
+fn print_json_line(value: &Value) -> Result<(), String> {
     write_stdout(&crate::query::print::render_json_line(value))
 }
 

@@ -10,7 +10,7 @@ use std::fmt;
 
 use model::number::{format_float, parse_float};
 use model::time::format_rfc3339;
-use promql::quote::quote;
+use promql::quote::quote_go_string;
 use serde_json::Value;
 
 /// The relative tolerance that always applies: the order of floating-point additions differs between servers.
@@ -23,7 +23,7 @@ pub(super) struct SeriesLabels(pub(super) BTreeMap<String, String>);
 impl fmt::Display for SeriesLabels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let others = self.0.iter().filter(|(name, _)| *name != model::METRIC_NAME);
-        let pairs: Vec<String> = others.map(|(name, value)| format!("{name}={}", quote(value))).collect();
+        let pairs: Vec<String> = others.map(|(name, value)| format!("{name}={}", quote_go_string(value))).collect();
         write!(f, "{}{{{}}}", self.0.get(model::METRIC_NAME).map_or("", String::as_str), pairs.join(", "))
     }
 }
@@ -220,7 +220,7 @@ pub(super) struct Difference {
 
 /// Returns all differences between two query results. Series that one server lacks are listed
 /// first.
-pub(super) fn find_differences(
+pub(super) fn diff_range_query_results(
     old: &RangeResults,
     new: &RangeResults,
     tolerance: Tolerance,
@@ -334,10 +334,10 @@ mod tests {
 
     const PERCENT: Tolerance = Tolerance { relative: 0.01, absolute: 0.0 };
 
-    /// Builds a range query result with one series per pair. A pair has the value of the ignored
-    /// label `replica` and the space-separated sample values, one per second, with `_` for a
-    /// missing point.
-    fn build_range_results(series: &[(&str, &str)]) -> RangeResults {
+    /// Builds a range query result with one series per tuple. A tuple has the value of the label
+    /// `replica`, which comparisons ignore, and the space-separated sample values, one per second,
+    /// with `_` for a missing point.
+    fn build_range_query_results(series: &[(&str, &str)]) -> RangeResults {
         let series = series.iter().map(|(replica, values)| {
             let values: Vec<_> = values.split(' ').enumerate().filter(|(_, value)| *value != "_").collect();
             json!({"metric": {"replica": replica}, "values": values})
@@ -346,12 +346,12 @@ mod tests {
         RangeResults::parse(&data, 0, &["replica".to_owned().into()]).unwrap()
     }
 
-    fn describe_differences(old: &RangeResults, new: &RangeResults) -> Vec<String> {
-        find_differences(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
+    fn describe_query_result_differences(old: &RangeResults, new: &RangeResults) -> Vec<String> {
+        diff_range_query_results(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
     }
 
     #[test]
-    fn values_are_equal_within_the_tolerance() {
+    fn query_comparison_treats_values_within_the_tolerance_as_equal() {
         for (old, new, is_equal) in [
             ("100", "101", true),
             ("100", "102", false),
@@ -363,9 +363,9 @@ mod tests {
             ("0", "1e-12", false),
         ] {
             assert_eq!(
-                describe_differences(
-                    &build_range_results(&[("a", old)]),
-                    &build_range_results(&[("b", new)])
+                describe_query_result_differences(
+                    &build_range_query_results(&[("a", old)]),
+                    &build_range_query_results(&[("b", new)])
                 )
                 .is_empty(),
                 is_equal,
@@ -376,13 +376,13 @@ mod tests {
     }
 
     #[test]
-    fn time_tolerance_accepts_shifts_but_not_gaps_or_different_values() {
-        let old = build_range_results(&[("a", "10 20 30 40 50")]);
-        let mut new = build_range_results(&[("b", "_ 15 60 _ _")]);
-        new.add_time_shifted_points(build_range_results(&[("b", "_ 5 50 _ _")]));
-        new.add_time_shifted_points(build_range_results(&[("b", "15 25 70 _ _")]));
+    fn query_comparison_tolerates_time_shifts_but_not_gaps_or_different_values() {
+        let old = build_range_query_results(&[("a", "10 20 30 40 50")]);
+        let mut new = build_range_query_results(&[("b", "_ 15 60 _ _")]);
+        new.add_time_shifted_points(build_range_query_results(&[("b", "_ 5 50 _ _")]));
+        new.add_time_shifted_points(build_range_query_results(&[("b", "15 25 70 _ _")]));
         assert_eq!(
-            describe_differences(&old, &new),
+            describe_query_result_differences(&old, &new),
             [
                 "2 of 5 points are missing on the new server, from 1970-01-01T00:00:03Z to 1970-01-01T00:00:04Z",
                 "1 of 2 points differ, first at 1970-01-01T00:00:02Z: old 30, new 60"
@@ -391,18 +391,18 @@ mod tests {
     }
 
     #[test]
-    fn series_that_differ_only_in_ignored_labels_are_not_merged() {
-        let two = build_range_results(&[("a", "1"), ("b", "2")]);
-        assert!(describe_differences(&two, &build_range_results(&[("c", "2"), ("d", "1")])).is_empty());
-        assert_eq!(describe_differences(&two, &build_range_results(&[("c", "1"), ("d", "1")])).len(), 1);
+    fn query_comparison_does_not_merge_series_that_differ_only_in_ignored_labels() {
+        let two = build_range_query_results(&[("a", "1"), ("b", "2")]);
+        assert!(describe_query_result_differences(&two, &build_range_query_results(&[("c", "2"), ("d", "1")])).is_empty());
+        assert_eq!(describe_query_result_differences(&two, &build_range_query_results(&[("c", "1"), ("d", "1")])).len(), 1);
         assert!(
-            describe_differences(&build_range_results(&[("a", "1")]), &two)[0]
+            describe_query_result_differences(&build_range_query_results(&[("a", "1")]), &two)[0]
                 .starts_with("1 series on the old server and 2")
         );
     }
 
     #[test]
-    fn histograms_are_compared_by_bucket() {
+    fn query_comparison_compares_histograms_by_bucket() {
         let histogram = |low: &str, high: &str| {
             let value =
                 json!({"count": "3", "sum": "5", "buckets": [[0, "1", "2", low], [0, "2", "4", high]]});
@@ -410,12 +410,12 @@ mod tests {
                 json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
             RangeResults::parse(&data, 0, &[]).unwrap()
         };
-        assert!(describe_differences(&histogram("1", "2"), &histogram("1", "2")).is_empty());
+        assert!(describe_query_result_differences(&histogram("1", "2"), &histogram("1", "2")).is_empty());
         assert!(
-            describe_differences(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2")
+            describe_query_result_differences(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2")
         );
         assert!(
-            describe_differences(&histogram("1", "2"), &build_range_results(&[("a", "3")]))[0]
+            describe_query_result_differences(&histogram("1", "2"), &build_range_query_results(&[("a", "3")]))[0]
                 .ends_with("a histogram on the other")
         );
     }

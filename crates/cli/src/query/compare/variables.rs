@@ -11,7 +11,7 @@ use promql::Expr;
 use serde_json::Value;
 
 use super::inputs::parse_range_expression;
-use super::{EvalGrid, for_each_selector_mut};
+use super::{EvalGrid, modify_each_promql_selector};
 
 /// The value substituted for Grafana's automatic intervals, such as `$__interval`. It spans several
 /// scrapes at every usual scrape interval.
@@ -35,7 +35,7 @@ enum Variable {
 /// The variables of one dashboard.
 pub(super) struct Variables(BTreeMap<String, Variable>);
 
-/// The variables that an expression uses and that have no value.
+/// The Grafana dashboard variables that a PromQL expression uses and that have no value.
 #[derive(Default)]
 struct UnresolvedVariables {
     unset: BTreeSet<String>,
@@ -90,7 +90,7 @@ impl Variables {
         })?;
 
         let mut undefined = BTreeSet::new();
-        for_each_selector_mut(&mut expr, &mut |selector| {
+        modify_each_promql_selector(&mut expr, &mut |selector| {
             selector.matchers.retain(|matcher| !matcher.value().contains(UNSET_PLACEHOLDER));
             for value in selector.matchers.iter().map(model::Matcher::value) {
                 let is_used = |name: &&String| {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_replaced_by_their_values() {
+    fn grafana_variables_in_queries_are_replaced_by_their_values() {
         for (text, expected) in [
             (
                 r#"up{a="$job",b="${job}",c="[[job]]",d="$set"}"#,
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn unresolvable_expressions_report_a_reason() {
+    fn dashboard_queries_that_cannot_be_resolved_report_a_reason() {
         for (text, expected) in [
             ("sum by ($unsaved) (x)", "--var=unsaved=VALUE"),
             ("rate(x[$unsaved])", "--var=unsaved=VALUE"),

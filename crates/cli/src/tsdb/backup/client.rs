@@ -11,7 +11,7 @@ use model::text::{first_chars, mask_url_passwords};
 use model::{Code, Failure};
 use serde_json::Value;
 
-use crate::tsdb::import::client::{parse_headers, read_response_body};
+use crate::tsdb::import::client::{parse_http_header_flags, read_response_body};
 
 /// The timeout for the response headers and for each chunk of the body. It is long because an
 /// export waits for a flush and for a compaction step.
@@ -41,7 +41,7 @@ impl BackupClient {
         );
 
         let scheme = if server.contains("://") { "" } else { "http://" };
-        let headers = parse_headers(headers).map_err(Failure::invalid)?;
+        let headers = parse_http_header_flags(headers).map_err(Failure::invalid)?;
         Ok(Self { client, headers, server: format!("{scheme}{}", server.trim_end_matches('/')) })
     }
 
@@ -83,7 +83,7 @@ impl BackupClient {
 }
 
 impl BackupSource for BackupClient {
-    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
             let body =
                 read_response_body(&mut self.post_backup_request("plan", Vec::new()).await?, MAX_BYTES).await;
@@ -102,7 +102,7 @@ impl BackupSource for BackupClient {
         })
     }
 
-    fn export_group(
+    fn export_raft_group_snapshot(
         &self,
         group: u64,
         known: Vec<u128>,

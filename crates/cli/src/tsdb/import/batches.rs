@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::progress::Progress;
 use super::retention::Retention;
-use super::source::{Source, target_hash};
+use super::source::{Source, hash_job_and_instance_labels};
 
 /// The maximum batch size, as measured by [`import::estimate_memory_bytes`]: 700,000 floats, or two hours of a
 /// target with 1,400 series at 15 s.
@@ -94,8 +94,8 @@ where
                 TimeRange { until: middle, ..range },
                 import::copy_samples_at_positions(&data, 0..count / 2),
             )?;
-            // Wait for the first half of the samples to be sent, so that the second half cannot
-            // arrive before it.
+            // The series was split in two by time. Wait for the requests with its older half to
+            // finish, so that the newer half cannot arrive first.
             self.send_batch()?;
             self.wait_until_in_flight_at_most(0)?;
             return self.add_series_to_batch(
@@ -104,9 +104,9 @@ where
             );
         }
 
-        let target = target_hash(&data.labels);
-        // Ending a batch early, between two scrape targets, leaves room for all series of the new
-        // target in the next batch.
+        let target = hash_job_and_instance_labels(&data.labels);
+        // End the batch early where the series of another scrape target begin, so that all series
+        // of that target have room in the next batch.
         let ends_early = target != self.target && self.bytes >= limit / 5;
         if ends_early || self.bytes + bytes > limit || self.batch.len() >= MAX_BATCH_SERIES {
             self.send_batch()?;

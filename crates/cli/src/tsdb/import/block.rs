@@ -12,7 +12,7 @@ use model::seam::SeriesData;
 use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 
-use super::catalog::{Block, error_in_file};
+use super::catalog::{Block, prefix_error_with_path};
 use super::label_policy::LabelPolicy;
 use super::merge::SeriesReplicas;
 use super::selection::{Relabeled, Selection, format_series};
@@ -39,13 +39,13 @@ impl OpenBlock {
     pub(super) fn new(block: &Block) -> Result<Self, String> {
         let index_path = block.dir.join("index");
         let path = block.dir.join("tombstones");
-        let file = File::open(&index_path).map_err(error_in_file(&index_path))?;
-        let index = Index::open(file).map_err(error_in_file(&index_path))?;
+        let file = File::open(&index_path).map_err(prefix_error_with_path(&index_path))?;
+        let index = Index::open(file).map_err(prefix_error_with_path(&index_path))?;
         let tombstones = match std::fs::read(&path) {
-            Ok(bytes) => Tombstones::parse(&bytes).map_err(error_in_file(&path))?,
+            Ok(bytes) => Tombstones::parse(&bytes).map_err(prefix_error_with_path(&path))?,
             // Thanos and Mimir do not upload the tombstones file, so it may be missing.
             Err(error) if error.kind() == ErrorKind::NotFound => Tombstones::default(),
-            Err(error) => return Err(error_in_file(&path)(error)),
+            Err(error) => return Err(prefix_error_with_path(&path)(error)),
         };
         Ok(Self {
             block: block.clone(),
@@ -72,7 +72,7 @@ impl OpenBlock {
     ) -> Result<(), String> {
         let mut position = 0;
         while let Some(series) = self.next_selected_series(&mut position, range, selection)? {
-            visit(&self.entry, &series).map_err(error_in_file(&self.index_path))?;
+            visit(&self.entry, &series).map_err(prefix_error_with_path(&self.index_path))?;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl OpenBlock {
         range: TimeRange,
         selection: &Selection,
     ) -> Result<Option<Relabeled>, String> {
-        while self.index.next_series(position, &mut self.entry).map_err(error_in_file(&self.index_path))? {
+        while self.index.next_series(position, &mut self.entry).map_err(prefix_error_with_path(&self.index_path))? {
             if self.entry.chunks.iter().any(|chunk| chunk_overlap(chunk, range).is_some()) {
                 let series = self.relabel_current_series(selection)?;
                 if selection.first_matching_selector(&series.labels).is_some() {
@@ -115,7 +115,7 @@ impl OpenBlock {
     }
 
     fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, String> {
-        let original = self.index.resolve_labels(&self.entry).map_err(error_in_file(&self.index_path))?;
+        let original = self.index.resolve_labels(&self.entry).map_err(prefix_error_with_path(&self.index_path))?;
         selection.relabel_series(original, &self.block.external, &self.block.series_replica_labels)
     }
 
@@ -125,7 +125,7 @@ impl OpenBlock {
         id: u64,
         selection: &Selection,
     ) -> Result<(Relabeled, &[ChunkMeta]), String> {
-        self.index.read_series(id, &mut self.entry).map_err(error_in_file(&self.index_path))?;
+        self.index.read_series(id, &mut self.entry).map_err(prefix_error_with_path(&self.index_path))?;
         Ok((self.relabel_current_series(selection)?, &self.entry.chunks))
     }
 
@@ -183,8 +183,8 @@ impl Segments {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(vacant) => {
                 let path = self.directory.join(format!("{:06}", u64::from(chunk.segment) + 1));
-                let file = File::open(&path).map_err(error_in_file(&path))?;
-                let segment = Segment::open(file).map_err(error_in_file(&path))?;
+                let file = File::open(&path).map_err(prefix_error_with_path(&path))?;
+                let segment = Segment::open(file).map_err(prefix_error_with_path(&path))?;
                 vacant.insert((path, segment))
             }
         };

@@ -1,5 +1,5 @@
-//! Reads TSDB blocks as an import source. Merges the series of overlapping blocks, and takes the
-//! samples of a series from one replica at a time.
+//! Reads TSDB blocks for an import. Merges the series of overlapping blocks, and takes the samples
+//! of a series from one HA replica at a time.
 //!
 //! A block index is sorted by metric name, but series are sent by target, so the series of a window
 //! are first sorted by their `SeriesKey`. Sorting also brings together the index entries of one
@@ -19,7 +19,7 @@ use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
 use super::source::{
-    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, enclosing_range, intersect_ranges,
+    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, time_range_covering_both, intersect_ranges,
 };
 use super::target_replicas::TargetReplicaCheck;
 
@@ -67,7 +67,7 @@ impl BlockSource {
 
     /// Returns an import plan with one time window per TSDB block, used to report progress while
     /// reading block by block.
-    fn per_block_progress_plan(&self) -> Plan {
+    fn build_progress_plan_with_one_step_per_block(&self) -> Plan {
         let step = |BlockState { block, .. }: &BlockState| Window {
             range: TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time),
             work: 1,
@@ -90,7 +90,7 @@ impl Source for BlockSource {
         let mut plan_builder = PlanBuilder::default();
         let mut scanned_blocks = Vec::new();
 
-        let steps = self.per_block_progress_plan();
+        let steps = self.build_progress_plan_with_one_step_per_block();
         let mut progress = Progress::new("reading indexes", &steps);
 
         for (BlockState { block, range: selected, has_replicas, .. }, step) in
@@ -115,7 +115,7 @@ impl Source for BlockSource {
                 for range in entry.chunks.iter().filter_map(|chunk| chunk_overlap(chunk, selection.range)) {
                     plan_builder.add_sample_time_range(range)?;
                     retention.check_series_against_retention(&series.labels, range);
-                    *selected = Some(selected.map_or(range, |so_far| enclosing_range(so_far, range)));
+                    *selected = Some(selected.map_or(range, |so_far| time_range_covering_both(so_far, range)));
                 }
                 Ok(())
             })?;
@@ -124,12 +124,12 @@ impl Source for BlockSource {
         }
         progress.finish_progress_report();
 
-        collisions::check_label_collisions(&scanned_blocks, &candidates, selection)?;
+        collisions::fail_if_imported_series_collide(&scanned_blocks, &candidates, selection)?;
         plan_builder.build_import_plan()
     }
 
     fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String> {
-        let steps = self.per_block_progress_plan();
+        let steps = self.build_progress_plan_with_one_step_per_block();
         let mut progress = Progress::new("checking samples", &steps);
         let mut steps = steps.windows.iter();
 
@@ -207,8 +207,8 @@ fn check_block_chunks(
     let mut position = 0;
     while let Some(series) = open.next_selected_series(&mut position, selection.range, selection)? {
         let mut finder = IsolatedSampleFinder::default();
-        // Blocks of Thanos Receive skip the replica label check, because the user already had to
-        // state what their `replica` label means.
+        // For blocks of Thanos Receive, skip checking that the `replica` label names an HA replica,
+        // because the user already had to state what that label means.
         let mut needs_check = !block.is_from_receive;
         open.visit_chunks(&series, selection.range, |chunk| {
             progress.record_progress(0, chunk.timestamps.len());
@@ -216,7 +216,7 @@ fn check_block_chunks(
                 finder.add_chunk(chunk);
             }
             if std::mem::take(&mut needs_check) {
-                target_replicas.reject_non_ha_replica_label(&series, chunk)?;
+                target_replicas.fail_if_replica_label_is_not_from_ha_pair(&series, chunk)?;
             }
             Ok(())
         })?;

@@ -47,30 +47,30 @@ pub(super) struct Catalog {
 }
 
 /// Returns a function that prefixes an error with `path`.
-pub(super) fn error_in_file<E: Display>(path: &Path) -> impl Fn(E) -> String + '_ {
+pub(super) fn prefix_error_with_path<E: Display>(path: &Path) -> impl Fn(E) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }
 
 fn path_exists(path: &Path) -> Result<bool, String> {
-    path.try_exists().map_err(error_in_file(path))
+    path.try_exists().map_err(prefix_error_with_path(path))
 }
 
 /// Returns the paths in `dir`, sorted.
 fn sorted_dir_entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
     let listed = std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: Vec<PathBuf> = listed.map_err(error_in_file(dir))?;
+    let mut paths: Vec<PathBuf> = listed.map_err(prefix_error_with_path(dir))?;
     paths.sort();
     Ok(paths)
 }
 
-fn file_name(path: &Path) -> String {
+fn file_name_of_path(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
 /// after their ID, do not count.
 fn is_block_dir(dir: &Path) -> Result<bool, String> {
-    let name = file_name(dir);
+    let name = file_name_of_path(dir);
     let is_id =
         name.len() == 26 && name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
     Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && path_exists(&dir.join(META))?))
@@ -104,7 +104,7 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
         // Deleting a block removes its `meta.json` first, so a marked block without that file is
         // partly deleted.
         if mark.is_some() && !path_exists(&dir.join(META))? {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name(dir)));
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
             continue;
         }
         let block = read_block_meta(dir, policy)?;
@@ -113,7 +113,7 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
             continue;
         }
         if block.meta.is_deletable {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name(dir)));
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
             continue;
         }
 
@@ -140,10 +140,10 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
     }
 
     let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
-    policy.check_tenants_not_mixed(&metas).map_err(error_in_file(source))?;
+    policy.check_tenants_not_mixed(&metas).map_err(prefix_error_with_path(source))?;
     catalog.warn_about_kept_external_labels(policy);
     if has_other_tenants && policy.server_has_tenants == Some(false) {
-        catalog.keep_tenant_label(policy);
+        catalog.add_tenant_label_to_blocks(policy);
     }
     catalog.add_external_label_notes();
 
@@ -168,10 +168,10 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
 /// Returns the text of the block's deletion mark, if it has one.
 fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
     // Mimir also keeps a copy of each deletion mark in the `markers` directory.
-    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", file_name(dir)));
+    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", file_name_of_path(dir)));
     for path in [dir.join(DELETION_MARK), global_mark] {
         if path_exists(&path)? {
-            return std::fs::read_to_string(&path).map(Some).map_err(error_in_file(&path));
+            return std::fs::read_to_string(&path).map(Some).map_err(prefix_error_with_path(&path));
         }
     }
     Ok(None)
@@ -185,8 +185,8 @@ fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
             path.display()
         )
     })?;
-    let meta = Meta::parse(&json).map_err(error_in_file(&path))?;
-    let labels = Labels::from_pairs(&meta.labels).map_err(error_in_file(&path))?;
+    let meta = Meta::parse(&json).map_err(prefix_error_with_path(&path))?;
+    let labels = Labels::from_pairs(&meta.labels).map_err(prefix_error_with_path(&path))?;
 
     Ok(Block {
         dir: dir.to_owned(),
@@ -200,7 +200,8 @@ fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
 }
 
 impl Catalog {
-    /// Whether the imported blocks include every compaction source of `block`.
+    /// Whether every original block that was compacted into `block` is also contained in one of the
+    /// blocks to import.
     fn includes_compaction_sources_of(&self, block: &Block) -> bool {
         let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
         for source in self.blocks.iter().flat_map(|imported| &imported.meta.sources) {
@@ -211,14 +212,15 @@ impl Catalog {
 
     /// Whether the imported blocks cover the time range of `block`. Blocks of another replica do
     /// not count, because that replica may have had an outage.
-    fn covers_time_range_of(&self, block: &Block) -> bool {
+    fn covers_time_range_of_block(&self, block: &Block) -> bool {
         let is_same_sender = |raw: &&Block| {
             raw.external == block.external && (raw.replica == block.replica || raw.replica.is_empty())
         };
         let mut raw: Vec<&Meta> = self.blocks.iter().filter(is_same_sender).map(|raw| &raw.meta).collect();
         raw.sort_by_key(|meta| meta.min_time);
 
-        // A block begins with its first sample, which is a little after the end of the block before.
+        // Tolerate small gaps between blocks, because a block begins with its first sample, which
+        // is a little after the end of the block before.
         let extend = |covered: i64, meta: &&Meta| match meta.min_time.saturating_sub(covered) {
             ..=formats::import::LOOKBACK_MS => covered.max(meta.max_time),
             _ => covered,
@@ -230,11 +232,11 @@ impl Catalog {
     /// is reported as omitted data: a copy of the directory made during a compaction can have the
     /// mark but lack the replacement block.
     fn skip_block_marked_for_deletion(&mut self, block: &Block, mark: &str) {
-        let skipping = format!("skipping block {}: it is marked for deletion", file_name(&block.dir));
+        let skipping = format!("skipping block {}: it is marked for deletion", file_name_of_path(&block.dir));
         let was_compacted = mark.contains("compacted block");
         if block.meta.resolution != 0
             || self.includes_compaction_sources_of(block)
-            || !was_compacted && self.covers_time_range_of(block)
+            || !was_compacted && self.covers_time_range_of_block(block)
         {
             self.notes.push(skipping);
         } else {
@@ -247,10 +249,10 @@ impl Catalog {
         let Meta { min_time, max_time, resolution, .. } = block.meta;
         let skipping = format!(
             "skipping block {}: it is downsampled to {}",
-            file_name(&block.dir),
+            file_name_of_path(&block.dir),
             format_duration(resolution)
         );
-        if self.includes_compaction_sources_of(block) || self.covers_time_range_of(block) {
+        if self.includes_compaction_sources_of(block) || self.covers_time_range_of_block(block) {
             self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
         } else {
             let from = format_rfc3339(min_time);
@@ -261,7 +263,7 @@ impl Catalog {
 
     /// Adds the tenant label to the blocks. On a server without tenants, only this label keeps the
     /// series of the bucket's tenants apart.
-    fn keep_tenant_label(&mut self, policy: &LabelPolicy) {
+    fn add_tenant_label_to_blocks(&mut self, policy: &LabelPolicy) {
         let Some(tenant) = policy.tenant.as_ref().filter(|tenant| !tenant.is_empty()) else { return };
         let label = &policy.tenant_label;
         for block in &mut self.blocks {
@@ -310,9 +312,9 @@ fn wal_only_samples_warning(source: &Path, newest: Option<i64>) -> Result<Option
 
     let mut last_write = None;
     for path in sorted_dir_entries(&wal)? {
-        let file = path.metadata().map_err(error_in_file(&path))?;
+        let file = path.metadata().map_err(prefix_error_with_path(&path))?;
         if file.len() > 0 {
-            last_write = last_write.max(Some(file.modified().map_err(error_in_file(&path))?));
+            last_write = last_write.max(Some(file.modified().map_err(prefix_error_with_path(&path))?));
         }
     }
     let Some(last_write) = last_write else { return Ok(None) };
@@ -339,7 +341,7 @@ fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String>
         return Ok(None);
     }
     for path in sorted_dir_entries(&log)? {
-        if path.metadata().map_err(error_in_file(&path))?.len() > 0 {
+        if path.metadata().map_err(prefix_error_with_path(&path))?.len() > 0 {
             return Ok(Some(format!(
                 "out-of-order samples may be only in {} and are NOT imported. To get them, import Prometheus's /api/v1/read URL",
                 log.display()
@@ -357,9 +359,9 @@ fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<S
 
     let mut nested = Vec::new();
     for dir in sorted_dir_entries(source)? {
-        let is_other = blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name(&dir).as_str());
+        let is_other = blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name_of_path(&dir).as_str());
         if is_other && contains_blocks(&dir, MAX_PREFIX_DEPTH)? {
-            nested.push(file_name(&dir));
+            nested.push(file_name_of_path(&dir));
         }
     }
     Ok(nested)
@@ -367,7 +369,7 @@ fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<S
 
 fn contains_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
     // Skip `lost+found`, because only root can list it.
-    if depth == 0 || !dir.is_dir() || file_name(dir).contains(".tmp") || file_name(dir) == "lost+found" {
+    if depth == 0 || !dir.is_dir() || file_name_of_path(dir).contains(".tmp") || file_name_of_path(dir) == "lost+found" {
         return Ok(false);
     }
     for entry in sorted_dir_entries(dir)? {
@@ -385,5 +387,5 @@ fn no_blocks_error(source: &Path, head: Option<String>, nested: &[String]) -> St
         None if nested.is_empty() => String::new(),
         None => format!("; these subdirectories have some, import each on its own: {}", nested.join(", ")),
     };
-    error_in_file(source)(format!("no TSDB blocks found{hint}"))
+    prefix_error_with_path(source)(format!("no TSDB blocks found{hint}"))
 }

@@ -54,7 +54,7 @@ impl Endpoint {
             Some(file) => config::load_http_client_file(file).map_err(|error| error.to_string())?,
         };
         let client = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        Ok(Self { client, headers: parse_headers(headers)?, retry_timeout })
+        Ok(Self { client, headers: parse_http_header_flags(headers)?, retry_timeout })
     }
 
     /// Returns a string that identifies the `--header` values, and with them the tenant, in the ID
@@ -131,7 +131,7 @@ impl Endpoint {
 }
 
 /// Parses the values of `--header`.
-pub(in crate::tsdb) fn parse_headers(headers: &[String]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+pub(in crate::tsdb) fn parse_http_header_flags(headers: &[String]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let parse = |header: &String| {
         let pair = header.split_once('=');
         let pair = pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
@@ -147,7 +147,7 @@ pub(in crate::tsdb) async fn read_response_body(
     let mut body = Vec::new();
     while let Some(piece) = response.next_chunk().await? {
         if body.len() + piece.len() > limit {
-            return Err(format!("the response is larger than {}", model::size::format(limit as u64)));
+            return Err(format!("the response is larger than {}", model::size::format_byte_size(limit as u64)));
         }
         body.extend_from_slice(&piece);
     }
@@ -171,7 +171,7 @@ pub(super) struct StoreResult {
     /// The number of samples that were already stored, or for which another scraper has stored a
     /// sample within one scrape interval.
     pub(super) skipped: u64,
-    /// For each rejection reason: the reason, the number of samples and an example.
+    /// The samples that the server rejected, as (reason, number of samples, example).
     pub(super) rejected: Vec<(String, u64, String)>,
 }
 
@@ -214,7 +214,7 @@ impl Client {
         series: &[Series],
         parse: impl Fn(&Value) -> Option<T>,
     ) -> Result<T, String> {
-        let body = formats::snappy::compress(&import::encode(series)).map_err(|error| error.to_string())?;
+        let body = formats::snappy::compress_snappy_block(&import::encode_import_request(series)).map_err(|error| error.to_string())?;
         let body = Bytes::from(body);
         let data = self.endpoint.retry_with_backoff(|| self.request_without_retry(path, Some(&body))).await;
         self.parse_response(path, data, parse)
@@ -236,7 +236,7 @@ impl Client {
         self.parse_response(
             "limits",
             self.request_without_retry("limits", None).await.map_err(|error| error.message),
-            parse_limits,
+            parse_import_limits_response,
         )
     }
 
@@ -244,7 +244,7 @@ impl Client {
         self.parse_response(
             "limits",
             self.endpoint.retry_with_backoff(|| self.request_without_retry("limits", None)).await,
-            parse_limits,
+            parse_import_limits_response,
         )
     }
 
@@ -275,7 +275,7 @@ impl Client {
                 checksum: u64::from_str_radix(item[1].as_str()?, 16).ok()?,
             })
         };
-        self.post_series("checksums", series, |data| parse_array_of_length(data, series.len(), digest)).await
+        self.post_series("checksums", series, |data| parse_json_array_of_exact_length(data, series.len(), digest)).await
     }
 
     pub(super) async fn compare_with_stored_series(
@@ -293,12 +293,12 @@ impl Client {
                 first_other: item["firstOther"].as_i64(),
             })
         };
-        self.post_series("compare", series, |data| parse_array_of_length(data, series.len(), comparison))
+        self.post_series("compare", series, |data| parse_json_array_of_exact_length(data, series.len(), comparison))
             .await
     }
 }
 
-fn parse_array_of_length<T>(
+fn parse_json_array_of_exact_length<T>(
     data: &Value,
     length: usize,
     parse_item: impl Fn(&Value) -> Option<T>,
@@ -306,20 +306,20 @@ fn parse_array_of_length<T>(
     data.as_array().filter(|items| items.len() == length)?.iter().map(parse_item).collect()
 }
 
-fn parse_matcher(matcher: &Value) -> Option<Matcher> {
+fn parse_label_matcher_json(matcher: &Value) -> Option<Matcher> {
     let operators = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
     let operator = operators.into_iter().find(|operator| matcher["type"] == operator.as_str())?;
     Matcher::new(matcher["name"].as_str()?, operator, matcher["value"].as_str()?).ok()
 }
 
 fn parse_retention_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
-    let matchers = rule["matchers"].as_array()?.iter().map(parse_matcher).collect::<Option<_>>()?;
+    let matchers = rule["matchers"].as_array()?.iter().map(parse_label_matcher_json).collect::<Option<_>>()?;
     Some((matchers, rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN)))
 }
 
 /// Parses the response of the `limits` endpoint. Older servers report no retention rules, replica
 /// labels or tenancy.
-fn parse_limits(data: &Value) -> Option<Limits> {
+fn parse_import_limits_response(data: &Value) -> Option<Limits> {
     let items = |name: &str| data[name].as_array().into_iter().flatten();
     Some(Limits {
         retention: Retention {

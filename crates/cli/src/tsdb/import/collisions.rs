@@ -17,9 +17,10 @@ use super::progress::Progress;
 use super::selection::{Relabeled, Selection, format_collision_error, format_series};
 use super::source::{Plan, Window, intersect_ranges};
 
-/// Recognises the candidates: the series that may collide with another after relabeling.
+/// Recognises the imported series that may end up with the same labels as another series after
+/// relabeling.
 pub(super) struct CollisionCandidates {
-    /// The names of the labels that are added to some series.
+    /// The names of the labels that the import adds to some series.
     added_names: BTreeSet<String>,
     /// The external label sets that become equal to those of another block once `--label` and
     /// `--remove-label` are applied.
@@ -66,7 +67,7 @@ pub(super) struct ScannedBlock<'a> {
     pub(super) has_candidates: bool,
 }
 
-pub(super) fn check_label_collisions(
+pub(super) fn fail_if_imported_series_collide(
     blocks: &[ScannedBlock<'_>],
     candidates: &CollisionCandidates,
     selection: &Selection,
@@ -116,7 +117,7 @@ impl CollisionCheck<'_> {
         let mut from = None;
         loop {
             let mut smallest = SmallestEntries::new(from, MAX_ENTRIES);
-            self.scan_blocks(&mut open, progress, |entry, block, series| {
+            self.visit_relabeled_series_of_blocks(&mut open, progress, |entry, block, series| {
                 if candidates.may_collide_after_relabeling(block, series, self.selection) {
                     smallest.push(entry);
                 }
@@ -125,7 +126,7 @@ impl CollisionCheck<'_> {
             entries.sort_unstable();
 
             let mut others = Vec::new();
-            self.scan_blocks(&mut open, progress, |entry, block, series| {
+            self.visit_relabeled_series_of_blocks(&mut open, progress, |entry, block, series| {
                 if entries.binary_search_by_key(&entry.key, |candidate| candidate.key).is_ok()
                     && !candidates.may_collide_after_relabeling(block, series, self.selection)
                 {
@@ -145,7 +146,7 @@ impl CollisionCheck<'_> {
         }
     }
 
-    fn scan_blocks(
+    fn visit_relabeled_series_of_blocks(
         &self,
         open: &mut [OpenBlock],
         progress: &mut Progress,
@@ -161,7 +162,8 @@ impl CollisionCheck<'_> {
         Ok(())
     }
 
-    /// Fails if chunks of different series among `entries` overlap.
+    /// Fails if different original series among `entries`, which get the same labels on import,
+    /// have chunks that overlap in time.
     fn check_no_chunk_overlap(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
         let describe = |(original, external): &(Labels, &Labels)| {
             format!("{} with the external labels {}", format_series(original), format_series(external))

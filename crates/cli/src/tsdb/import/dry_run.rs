@@ -8,7 +8,7 @@ use model::{Labels, TimeRange};
 
 use super::progress::Progress;
 use super::selection::format_series;
-use super::source::{Plan, Source, enclosing_range};
+use super::source::{Plan, Source, time_range_covering_both};
 
 /// The maximum number of series hashes kept in memory.
 const MAX_HASHES: usize = 1 << 21;
@@ -34,7 +34,7 @@ impl DistinctCount {
     }
 }
 
-pub(super) fn run_dry_run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
+pub(super) fn run_tsdb_import_dry_run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
     let mut progress = Progress::new("reading", plan);
     let mut series = DistinctCount::default();
     let mut samples = 0;
@@ -50,7 +50,7 @@ pub(super) fn run_dry_run(source: &mut dyn Source, plan: &Plan) -> Result<(), St
                 return Ok(());
             };
             let series_range = TimeRange::from_inclusive_bounds(*first, *last);
-            range = Some(range.map_or(series_range, |so_far| enclosing_range(so_far, series_range)));
+            range = Some(range.map_or(series_range, |so_far| time_range_covering_both(so_far, series_range)));
 
             series.add_hash(data.labels.hash128() as u64, MAX_HASHES);
             (samples, histograms) = (samples + data.timestamps.len(), histograms + data.histograms.len());

@@ -49,8 +49,9 @@ impl SmallestEntries {
         if self.entries.len() >= self.limit {
             let (smaller, pivot, _) = self.entries.select_nth_unstable(self.limit / 4 * 3);
             let next = pivot.key;
-            // Drop the series with larger sort keys only if some with smaller keys remain;
-            // otherwise this pass over the blocks would return no series.
+            // To bound memory, postpone the series with larger sort keys to a later pass over the
+            // blocks, but only if some with smaller keys remain; otherwise this pass would return
+            // no series.
             if smaller.iter().any(|entry| entry.key < next) {
                 self.entries.retain(|entry| entry.key < next);
                 self.next_key = Some(next);
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounded_sort_returns_each_block_series_once_and_keeps_equal_keys_together() {
+    fn bounded_memory_sort_of_tsdb_block_series_returns_each_once_and_keeps_equal_keys_together() {
         let key =
             |id: u32| SeriesKey::from_labels(&Labels::from_pairs([("instance", id.to_string())]).unwrap());
         let mut entries: Vec<Entry> =

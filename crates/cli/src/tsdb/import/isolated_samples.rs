@@ -5,7 +5,7 @@
 //! is in another block. These samples are collected from all blocks beforehand, so that merging a
 //! window can take the samples before and after it into account.
 
-use formats::import::is_stale_at;
+use formats::import::is_staleness_marker_at_position;
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
@@ -14,8 +14,9 @@ use super::merge::ReplicaName;
 /// A sample counts as isolated if its neighbours in the block are more than this many milliseconds
 /// away. Hourly series need no special handling, because they have two samples in every window.
 const MIN_DISTANCE_MS: u64 = 65 * 60_000;
-/// The number of isolated samples taken from each replica on each side of a time window. It is
-/// enough for `audit` to compare the sample density of the merged series with that of the replicas.
+/// The number of isolated samples (those far apart in time) taken from each HA replica on each side
+/// of an import time window. It is enough to compare the sample density of the merged series with
+/// that of the replicas.
 const NEIGHBOURS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +53,7 @@ impl IsolatedSampleFinder {
                     // time) if this one merely repeats its timestamp, as in a duplicated chunk.
                     self.found.pop_if(|(last, _)| *last == previous && previous != timestamp);
                 }
-                _ if is_stale_at(chunk, position) => self.found.push((timestamp, model::stale_nan())),
+                _ if is_staleness_marker_at_position(chunk, position) => self.found.push((timestamp, model::stale_nan())),
                 _ => self.found.push((timestamp, chunk.values[position])),
             }
         }
@@ -87,8 +88,8 @@ impl IsolatedSamples {
         self.samples.dedup_by_key(|sample| (sample.series_hash, sample.replica, sample.timestamp));
     }
 
-    /// Returns, for each replica of the series, the nearest samples before and after `range`.
-    /// Returns an empty list if the samples have no regular interval.
+    /// Returns, for each HA replica of the series with `labels`, the nearest samples before and
+    /// after `range`. Returns an empty list if the samples have no regular interval.
     pub(super) fn nearest_samples_outside_range(
         &self,
         labels: &Labels,

@@ -66,9 +66,9 @@ impl LabelPolicy {
         meta.labels.contains_key(&self.tenant_label) || meta.labels.contains_key("receive_replica")
     }
 
-    /// Whether the replicas of a block are certain to be Thanos Receive instances, which each hold
-    /// a part of the same writes, and not scrapers. A tenant label is no proof, because a sidecar
-    /// can have one too.
+    /// Whether a block's replica label certainly identifies Thanos Receive instances, which each
+    /// hold a part of the same writes, rather than Prometheus servers that scrape independently. A
+    /// tenant label does not prove this, because a Thanos sidecar's blocks can have one too.
     pub(super) fn has_thanos_receive_replica_label(meta: &Meta) -> bool {
         meta.labels.contains_key("receive_replica") || meta.labels.contains_key("receive")
     }

@@ -50,8 +50,9 @@ pub(super) struct SeriesReplicas {
     samples: BTreeMap<ReplicaName, SeriesData>,
     pub(super) chunks: u64,
     pub(super) conflicts: u64,
-    /// Whether any block of the series may come from a scraper and not from Thanos Receive. If none
-    /// does, the blocks of one sender hold parts of the same writes.
+    /// Whether any TSDB block of the series may have been written by a scraping server instead of
+    /// Thanos Receive. If not, the blocks from one remote write sender hold parts of the same
+    /// samples and can simply be combined.
     pub(super) has_scraper_blocks: bool,
 }
 
@@ -109,8 +110,9 @@ impl SeriesReplicas {
         }
     }
 
-    /// Merges the replicas into one series. Each sender's samples are first completed from all
-    /// blocks, since each replica of Thanos Receive holds only a part of them.
+    /// Merges the replicas of an imported series into one. The samples of each remote write sender
+    /// are first combined from all TSDB blocks, since each replica of Thanos Receive holds only a
+    /// part of them.
     fn deduplicate_replicas(&self, report: &mut MergeReport) -> SeriesData {
         let mut senders: BTreeMap<&Labels, SeriesData> = BTreeMap::new();
         for ((sender, _), data) in &self.samples {
@@ -131,7 +133,7 @@ impl SeriesReplicas {
             .unwrap_or_default();
 
         if let Some(error) =
-            merge_check::find_merge_error(&merged, &self.samples.values().collect::<Vec<_>>())
+            merge_check::find_ha_replica_merge_error(&merged, &self.samples.values().collect::<Vec<_>>())
         {
             let series = format_series(&merged.labels);
             report.audit_error.get_or_insert(format!("after merging its replicas, {series} {error}"));

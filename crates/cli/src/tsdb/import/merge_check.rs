@@ -3,7 +3,7 @@
 //! Verification compares the server with the merged series, so it would not notice an error in
 //! merging. This check shares no logic with the merge: it only counts samples and counter resets.
 
-use formats::import::{counter_resets, is_stale_at};
+use formats::import::{find_counter_resets, is_staleness_marker_at_position};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
 
@@ -16,12 +16,12 @@ const DENSITY_SAMPLES: usize = 8;
 
 fn non_stale_timestamps(data: &SeriesData) -> Vec<i64> {
     (0..data.timestamps.len())
-        .filter(|index| !is_stale_at(data, *index))
+        .filter(|index| !is_staleness_marker_at_position(data, *index))
         .map(|index| data.timestamps[index])
         .collect()
 }
 
-fn count_timestamps_in_span(timestamps: &[i64], run: &[i64]) -> usize {
+fn count_timestamps_between_first_and_last(timestamps: &[i64], run: &[i64]) -> usize {
     timestamps.partition_point(|timestamp| *timestamp <= run[run.len() - 1])
         - timestamps.partition_point(|timestamp| *timestamp < run[0])
 }
@@ -35,19 +35,19 @@ fn is_evenly_spaced(run: &[i64]) -> bool {
 
 /// Returns the time of the first counter reset in `merged` that no replica has.
 fn find_false_counter_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<i64> {
-    let resets = counter_resets(merged);
+    let resets = find_counter_resets(merged);
     if resets.is_empty() {
         return None;
     }
 
-    let real: Vec<(i64, i64)> = replicas.iter().flat_map(|replica| counter_resets(replica)).collect();
+    let real: Vec<(i64, i64)> = replicas.iter().flat_map(|replica| find_counter_resets(replica)).collect();
     let is_real = |(from, until): (i64, i64)| real.iter().any(|other| other.0 <= until && other.1 >= from);
     resets.into_iter().find(|reset| !is_real(*reset)).map(|(_, timestamp)| timestamp)
 }
 
 /// Describes the first error that merging the `replicas` introduced into `merged`: a false counter
 /// reset, a gap, or doubled samples. Returns `None` if there is no such error.
-pub(super) fn find_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<String> {
+pub(super) fn find_ha_replica_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<String> {
     if let Some(timestamp) = find_false_counter_reset(merged, replicas) {
         return Some(format!("has a counter reset at {} that no replica has", format_rfc3339(timestamp)));
     }
@@ -57,13 +57,13 @@ pub(super) fn find_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) ->
 
     for replica in &replicas {
         if let Some(run) =
-            replica.windows(GAP_SAMPLES).find(|run| count_timestamps_in_span(&merged, run) == 0)
+            replica.windows(GAP_SAMPLES).find(|run| count_timestamps_between_first_and_last(&merged, run) == 0)
         {
             return Some(format!("has a gap at {} that a replica could fill", format_rfc3339(run[0])));
         }
         for run in replica.as_chunks::<DENSITY_SAMPLES>().0.iter().filter(|run| is_evenly_spaced(*run)) {
-            let densest = replicas.iter().map(|other| count_timestamps_in_span(other, run)).max()?;
-            if count_timestamps_in_span(&merged, run) > densest + densest * 3 / 4 {
+            let densest = replicas.iter().map(|other| count_timestamps_between_first_and_last(other, run)).max()?;
+            if count_timestamps_between_first_and_last(&merged, run) > densest + densest * 3 / 4 {
                 return Some(format!("is doubled at {}", format_rfc3339(run[0])));
             }
         }
@@ -81,17 +81,17 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_doubled_samples_are_found() {
+    fn gaps_and_doubled_samples_from_merging_ha_replicas_are_detected() {
         let [a, b] = [0, 5].map(|offset| series_with_timestamps((offset..200).step_by(10)));
 
-        assert_eq!(find_merge_error(&a, &[&a, &b]), None);
+        assert_eq!(find_ha_replica_merge_error(&a, &[&a, &b]), None);
         assert!(
-            find_merge_error(&series_with_timestamps((0..200).step_by(5)), &[&a, &b])
+            find_ha_replica_merge_error(&series_with_timestamps((0..200).step_by(5)), &[&a, &b])
                 .unwrap()
                 .contains("doubled")
         );
         assert!(
-            find_merge_error(&series_with_timestamps((0..150).step_by(10)), &[&a, &b])
+            find_ha_replica_merge_error(&series_with_timestamps((0..150).step_by(10)), &[&a, &b])
                 .unwrap()
                 .contains("gap")
         );

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remaining_time_is_estimated_from_completed_work() {
+    fn remaining_import_time_is_estimated_from_completed_work() {
         let window = |work| Window { range: TimeRange::from_inclusive_bounds(0, 9), work };
         let plan = Plan { windows: vec![window(10), window(90)] };
         let mut progress = Progress::new("importing", &plan);

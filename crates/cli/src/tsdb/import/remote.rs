@@ -34,11 +34,12 @@ pub(super) struct RemoteRead {
     runtime: Handle,
     replica_labels: Vec<String>,
     has_warned: bool,
-    /// Detects label collisions while `plan_windows` reads a window: maps the hash of a series'
-    /// imported labels to the hash of its original labels.
+    /// Maps the hash of a series' labels after import relabelling to the hash of its original
+    /// labels. Detects different series that would get the same labels, while import planning reads
+    /// a time window.
     origins: Option<HashMap<u128, u128>>,
-    /// The time windows that `plan_windows` did not have to read, so that their samples are still
-    /// unchecked.
+    /// The time windows that import planning did not have to read from the endpoint, so their
+    /// samples have not been validated yet.
     unchecked_windows: Vec<Window>,
 }
 
@@ -68,7 +69,7 @@ impl RemoteRead {
 
     /// Returns the matchers of selector `selector_index` that the remote read endpoint can
     /// evaluate. Matchers on labels that the import adds or removes are left out.
-    fn pushdown_matchers(&self, selector_index: usize) -> Result<Vec<Matcher>, String> {
+    fn matchers_to_send_to_endpoint(&self, selector_index: usize) -> Result<Vec<Matcher>, String> {
         let Selection { added, removed, selectors, .. } = &self.selection;
         let is_unchanged = |matcher: &&Matcher| {
             added.get(matcher.name()).is_none()
@@ -87,7 +88,7 @@ impl RemoteRead {
     }
 
     /// Returns the labels to import a series with. Returns `None` unless `selector_index` is the
-    /// first selector that matches it.
+    /// first `--match` selector that matches it, so that each series is imported once.
     fn relabel_if_selected(
         &mut self,
         original: &Labels,
@@ -136,7 +137,7 @@ impl RemoteRead {
         range: TimeRange,
         emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
-        let body = remote_read::encode_streamed_request(range, &self.pushdown_matchers(selector_index)?)
+        let body = remote_read::encode_streamed_remote_read_request(range, &self.matchers_to_send_to_endpoint(selector_index)?)
             .map_err(|error| self.format_remote_read_error(error))?;
         let body = Bytes::from(body);
         let response =
@@ -170,7 +171,7 @@ impl RemoteRead {
         {
             unread.extend_from_slice(&piece);
             let mut consumed = 0;
-            while let Some((frame, length)) = remote_read::read_frame(&unread[consumed..])
+            while let Some((frame, length)) = remote_read::decode_remote_read_frame(&unread[consumed..])
                 .map_err(|error| self.format_remote_read_error(error))?
             {
                 consumed += length;
@@ -236,7 +237,7 @@ impl RemoteRead {
     ) -> Result<(), String> {
         let body = self.runtime.block_on(read_response_body(response, MAX_SAMPLES_BYTES));
         let decoded = body.and_then(|body| {
-            remote_read::decode_response(&body, MAX_SAMPLES_BYTES).map_err(|error| error.to_string())
+            remote_read::decode_remote_read_response(&body, MAX_SAMPLES_BYTES).map_err(|error| error.to_string())
         });
         let hint = "check the URL; if a response is too large, import in parts with --match";
         let batch = decoded.map_err(|error| self.format_remote_read_error(format!("{error}; {hint}")))?.batch;
@@ -253,7 +254,7 @@ impl RemoteRead {
 
         selected.sort_by_cached_key(|(labels, _)| SeriesKey::from_labels(labels));
         for (labels, series) in selected {
-            emit(SeriesData { labels, ..formats::import::samples_from_batch(&batch, series, range) }, 0)?;
+            emit(SeriesData { labels, ..formats::import::extract_series_samples_from_batch(&batch, series, range) }, 0)?;
         }
         Ok(())
     }
@@ -269,8 +270,8 @@ impl Source for RemoteRead {
         plan_builder.add_sample_time_range(self.selection.range)?;
         let plan = plan_builder.build_import_plan()?;
 
-        // Remote read offers no index, so the collision and retention checks have to read the
-        // samples.
+        // Remote read offers no index of series, so the import has to read the samples to check for
+        // colliding labels and for samples outside the retention.
         let can_collide = !(self.selection.added.is_empty()
             && self.selection.removed.is_empty()
             && self.replica_labels.is_empty());

@@ -60,8 +60,8 @@ pub(super) struct RetentionCheck {
     retention: Retention,
     /// Samples up to this timestamp were imported by an earlier run.
     imported_until: Option<i64>,
-    /// The latest retention cutoff before which a series was found to have samples, and the labels
-    /// of that series.
+    /// A series to import whose samples retention would drop, given as its retention cutoff and its
+    /// labels. Of several such series, the one with the latest cutoff.
     violation: Option<(i64, Labels)>,
 }
 

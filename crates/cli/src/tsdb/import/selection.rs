@@ -76,8 +76,8 @@ impl Selection {
         }
     }
 
-    /// Returns a string that identifies the selected time range, series and label changes, for the
-    /// ID of the progress file.
+    /// Returns a string that identifies the import's time range, series selectors and label
+    /// changes. It is part of the ID of the file that records the import's progress.
     pub(super) fn import_checkpoint_identity(&self) -> String {
         let describe = |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
@@ -100,7 +100,7 @@ pub(super) fn format_collision_error(first: &str, second: &str, labels: &Labels,
 pub(super) fn format_series(labels: &Labels) -> String {
     let others = labels.iter().filter(|(name, _)| *name != model::METRIC_NAME);
     let pairs: Vec<String> =
-        others.map(|(name, value)| format!("{name}={}", promql::quote::quote(value))).collect();
+        others.map(|(name, value)| format!("{name}={}", promql::quote::quote_go_string(value))).collect();
     promql::quote::escape_for_terminal(&format!("{}{{{}}}", labels.metric_name(), pairs.join(", ")))
 }
 

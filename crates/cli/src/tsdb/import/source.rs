@@ -37,9 +37,9 @@ pub(super) trait Source {
     /// Returns a string that identifies this import source, for the ID of the progress file.
     fn source_id_for_progress_file(&self) -> String;
 
-    /// Finds the time windows that may have selected samples, and passes their series to
-    /// `retention`. Fails if different series would get the same labels. Must be called before any
-    /// samples are read.
+    /// Finds the time windows that may have samples to import, and passes their series to the
+    /// `retention` check. Fails if different source series would be imported with the same labels.
+    /// Must be called before any samples are read.
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
     /// Checks the samples of the source, after `plan_import_time_windows`. For a write, fails unless every
@@ -107,7 +107,7 @@ impl PlanBuilder {
         for window in first..=last {
             *self.work.entry(window).or_default() += 1;
         }
-        self.range = Some(self.range.map_or(range, |so_far| enclosing_range(so_far, range)));
+        self.range = Some(self.range.map_or(range, |so_far| time_range_covering_both(so_far, range)));
         Ok(())
     }
 
@@ -125,7 +125,7 @@ impl PlanBuilder {
     }
 }
 
-pub(super) fn enclosing_range(a: TimeRange, b: TimeRange) -> TimeRange {
+pub(super) fn time_range_covering_both(a: TimeRange, b: TimeRange) -> TimeRange {
     TimeRange { after: a.after.min(b.after), until: a.until.max(b.until) }
 }
 
@@ -150,19 +150,19 @@ impl SeriesKey {
     pub(super) fn from_labels(labels: &Labels) -> Self {
         let series = labels.hash128();
         Self {
-            target: target_hash(labels),
-            metric: hash32(labels.metric_name()),
+            target: hash_job_and_instance_labels(labels),
+            metric: hash_to_u32(labels.metric_name()),
             series: [(series >> 64) as u64, series as u64],
         }
     }
 }
 
 /// Returns a hash of the `job` and `instance` labels of a series.
-pub(super) fn target_hash(labels: &Labels) -> u32 {
-    hash32((labels.get("job"), labels.get("instance")))
+pub(super) fn hash_job_and_instance_labels(labels: &Labels) -> u32 {
+    hash_to_u32((labels.get("job"), labels.get("instance")))
 }
 
-fn hash32(value: impl Hash) -> u32 {
+fn hash_to_u32(value: impl Hash) -> u32 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish() as u32

@@ -21,7 +21,7 @@ pub(super) struct TargetReplicaCheck {
 }
 
 impl TargetReplicaCheck {
-    pub(super) fn reject_non_ha_replica_label(
+    pub(super) fn fail_if_replica_label_is_not_from_ha_pair(
         &mut self,
         series: &Relabeled,
         first_chunk: &SeriesData,

@@ -33,8 +33,8 @@ pub(super) enum Verdict {
     Incomplete,
 }
 
-/// The information that the result of a verification depends on, apart from the comparison of
-/// samples.
+/// The information that the result of an import's verification depends on, apart from the
+/// comparison of samples.
 pub(super) struct VerificationScope {
     pub(super) live_since: Option<i64>,
     /// Messages about samples that were selected for the import, but that it leaves out.
@@ -44,7 +44,7 @@ pub(super) struct VerificationScope {
     pub(super) selecting_flags: Vec<&'static str>,
 }
 
-/// The verification result of a batch, a day or all days.
+/// The result of verifying the imported samples of a batch, a day or all days.
 #[derive(Debug, Default)]
 struct VerificationTotals {
     source: Digest,
@@ -90,14 +90,14 @@ pub(super) fn verify_import(
     let mut progress = Progress::new("verifying", plan);
     let mut days = BTreeMap::<i64, VerificationTotals>::new();
     let mut expired = 0;
-    // Discard the merge report left from writing the samples, because verification counts the same
-    // samples again.
+    // Discard the statistics of merging replicas that were collected while writing the samples,
+    // because verification counts the same samples again.
     source.take_sample_merge_report();
 
     for window in &plan.windows {
         progress.begin_import_time_window(window);
-        // Fetch the retention for each window, because it keeps deleting samples during a long
-        // import.
+        // Fetch the server's retention cutoff again for each time window, because retention keeps
+        // deleting samples during a long import.
         let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
         let day = window.range.until.div_euclid(DAY_MS);
         let request = |batch| verify_imported_series_batch(Arc::clone(client), batch);

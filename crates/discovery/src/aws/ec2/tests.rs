@@ -1,7 +1,7 @@
 //! Tests of EC2 discovery against a mock of the AWS services.
 
 use http_client::Secret;
-use http_client::test_server::{RecordedRequest, Server, TestResponse, ok_response};
+use http_client::test_server::{RecordedRequest, Server, TestResponse, http_200_response};
 
 use super::*;
 use crate::refresh::Kind;
@@ -33,10 +33,10 @@ const STS_RESPONSE: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyI
 fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
     let form = String::from_utf8_lossy(&request.body).into_owned();
     let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
-    let xml = |body: &str| ok_response("text/xml", body.to_owned());
+    let xml = |body: &str| http_200_response("text/xml", body.to_owned());
     let json = |id: &str| {
         let keys = format!(r#"{{"AccessKeyId": "{id}", "SecretAccessKey": "s", "Token": "t"}}"#);
-        ok_response("application/json", keys)
+        http_200_response("application/json", keys)
     };
 
     match (request.uri.as_str(), action) {
@@ -44,9 +44,9 @@ fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
         ("/", "DescribeInstances") => xml(FIRST_PAGE),
         ("/", "DescribeAvailabilityZones") => xml(ZONES),
         ("/sts/", "AssumeRole") => xml(STS_RESPONSE),
-        ("/latest/api/token", _) => ok_response("text/plain", "session"),
-        ("/latest/meta-data/placement/region", _) => ok_response("text/plain", "eu-1"),
-        ("/latest/meta-data/iam/security-credentials/", _) => ok_response("text/plain", "role-a"),
+        ("/latest/api/token", _) => http_200_response("text/plain", "session"),
+        ("/latest/meta-data/placement/region", _) => http_200_response("text/plain", "eu-1"),
+        ("/latest/meta-data/iam/security-credentials/", _) => http_200_response("text/plain", "role-a"),
         ("/latest/meta-data/iam/security-credentials/role-a", _) => json("MACHINE"),
         _ => {
             let mut not_found = xml("");
@@ -57,7 +57,7 @@ fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
 }
 
 /// Returns an account whose AWS endpoints all point to the mock `server`.
-fn mock_account(server: &Server) -> Account {
+fn aws_account_using_mock_server(server: &Server) -> Account {
     let look_up = |name: &str| match name {
         "AWS_ENDPOINT_URL_STS" => Some(server.url("/sts")),
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
@@ -67,10 +67,10 @@ fn mock_account(server: &Server) -> Account {
 }
 
 #[tokio::test]
-async fn instances_are_discovered_across_pages() {
+async fn ec2_instances_are_discovered_across_paginated_responses() {
     let server = Server::start(mock_aws_response).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
-    let account = Account { region: "eu-1".into(), keys, ..mock_account(&server) };
+    let account = Account { region: "eu-1".into(), keys, ..aws_account_using_mock_server(&server) };
     let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
 
     let got = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
@@ -94,7 +94,7 @@ async fn instances_are_discovered_across_pages() {
 #[tokio::test]
 async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_role() {
     let server = Server::start(mock_aws_response).await;
-    let account = Account { role_arn: "arn:r".into(), ..mock_account(&server) };
+    let account = Account { role_arn: "arn:r".into(), ..aws_account_using_mock_server(&server) };
     let found = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
     assert!(found.contains("region=eu-1"), "{found}");
     let requests = server.take_requests();

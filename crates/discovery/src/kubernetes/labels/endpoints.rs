@@ -20,7 +20,7 @@ type SeenPods<'a> = BTreeMap<(&'a str, &'a str), (&'a Pod, Vec<i32>)>;
 impl Views {
     pub(super) fn add_endpoints_targets(&self, endpoints: &Endpoints, targets: &mut Vec<TargetGroup>) {
         let metadata = &endpoints.metadata;
-        let mut common = self.empty_meta_labels();
+        let mut common = self.new_empty_kubernetes_meta_labels();
         common.set("namespace", &*metadata.namespace);
         if let Some(service) = self.services.get(&metadata.namespace, &metadata.name) {
             common.merge_labels_from(&self.service_labels(service));
@@ -38,7 +38,7 @@ impl Views {
                     ready.chain(subset.not_ready_addresses.iter().map(|address| (address, "false")));
                 for (address, ready) in addresses {
                     let mut labels = common.clone();
-                    self.add_address_labels(&mut labels, address, port, ready);
+                    self.add_endpoints_address_labels(&mut labels, address, port, ready);
                     if let Some(pod) = self.referenced_pod(address.target_ref.as_ref()) {
                         labels.merge_labels_from(&self.pod_labels(pod));
                         add_container_labels(&mut labels, pod, port.port, Some(&port.protocol));
@@ -51,7 +51,7 @@ impl Views {
         self.add_targets_for_uncovered_pod_ports(&common, &seen, &source, targets);
     }
 
-    fn add_address_labels(&self, labels: &mut MetaLabels, address: &Address, port: &SubsetPort, ready: &str) {
+    fn add_endpoints_address_labels(&self, labels: &mut MetaLabels, address: &Address, port: &SubsetPort, ready: &str) {
         labels
             .set("endpoint_port_name", &*port.name)
             .set("endpoint_port_protocol", &*port.protocol)
@@ -66,9 +66,9 @@ impl Views {
         self.attach_node_metadata(labels, node.or_else(|| referenced_node_name(address.target_ref.as_ref())));
     }
 
-    pub(super) fn add_slice_targets(&self, slice: &EndpointSlice, targets: &mut Vec<TargetGroup>) {
+    pub(super) fn add_endpoint_slice_targets(&self, slice: &EndpointSlice, targets: &mut Vec<TargetGroup>) {
         let metadata = &slice.metadata;
-        let mut common = self.empty_meta_labels();
+        let mut common = self.new_empty_kubernetes_meta_labels();
         common.set("namespace", &*metadata.namespace).set("endpointslice_address_type", &*slice.address_type);
         add_object_metadata_labels(&mut common, metadata, "endpointslice");
 
@@ -164,7 +164,7 @@ impl Views {
         targets: &mut Vec<TargetGroup>,
     ) {
         for (pod, covered_ports) in seen.values().filter(|(pod, _)| !pod.status.pod_ip.is_empty()) {
-            for (container, is_init) in all_containers(pod) {
+            for (container, is_init) in regular_and_init_containers(pod) {
                 for port in
                     container.ports.iter().filter(|port| !covered_ports.contains(&port.container_port))
                 {
@@ -186,14 +186,14 @@ impl Views {
 }
 
 /// Returns the containers of a pod, each with whether it is an init container.
-fn all_containers(pod: &Pod) -> impl Iterator<Item = (&crate::kubernetes::objects::Container, bool)> {
+fn regular_and_init_containers(pod: &Pod) -> impl Iterator<Item = (&crate::kubernetes::objects::Container, bool)> {
     let init = pod.spec.init_containers.iter().map(|container| (container, true));
     pod.spec.containers.iter().map(|container| (container, false)).chain(init)
 }
 
 /// Adds the labels of the container that declares `port`. If several do, the last one wins.
 fn add_container_labels(labels: &mut MetaLabels, pod: &Pod, port: i32, protocol: Option<&str>) {
-    for (container, is_init) in all_containers(pod) {
+    for (container, is_init) in regular_and_init_containers(pod) {
         let Some(declared) = container.ports.iter().find(|candidate| candidate.container_port == port) else {
             continue;
         };

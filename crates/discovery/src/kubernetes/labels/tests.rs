@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::meta_labels::format_groups;
+use crate::meta_labels::format_target_groups;
 
 fn kubernetes_cache_view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
     let objects: Vec<Value> = serde_json::from_value(objects.clone()).unwrap_or_default();
@@ -18,7 +18,7 @@ fn kubernetes_cache_view_from_json<T: DeserializeOwned>(objects: &Value) -> View
 
 /// Asserts that `objects` yield the targets `want` for `role`: one per line, without the
 /// `__meta_kubernetes_` label prefix.
-fn assert_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
+fn assert_kubernetes_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
     let views = Views {
         pods: kubernetes_cache_view_from_json(&objects["pods"]),
         services: kubernetes_cache_view_from_json(&objects["services"]),
@@ -32,7 +32,7 @@ fn assert_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
         attach,
         interner: Arc::default(),
     };
-    let got = format_groups(&views.build_targets(role)).replace(" kubernetes_", " ");
+    let got = format_target_groups(&views.build_targets(role)).replace(" kubernetes_", " ");
     assert_eq!(got, want, "got:\n{got}");
 }
 
@@ -86,15 +86,16 @@ fn pods_have_a_target_for_each_port_of_a_container() {
     };
 
     let want = [port("http", 8080), port("metrics", 9100), portless("side", false), portless("init", true)];
-    assert_targets(Role::Pod, Attach::default(), &json!({"pods": pods_fixture()}), &want.concat());
+    assert_kubernetes_targets(Role::Pod, Attach::default(), &json!({"pods": pods_fixture()}), &want.concat());
 
-    // Pods on a node that the selectors exclude are excluded too.
+    // With node metadata attached, pods get no targets if the configured selectors exclude their
+    // Kubernetes node.
     let attach = Attach { node: true, ..Attach::default() };
-    assert_targets(Role::Pod, attach, &json!({"pods": pods_fixture(), "nodes": []}), "");
+    assert_kubernetes_targets(Role::Pod, attach, &json!({"pods": pods_fixture(), "nodes": []}), "");
 }
 
 #[test]
-fn metadata_of_related_objects_is_attached() {
+fn kubernetes_targets_get_node_namespace_and_owner_metadata() {
     let pod = |owner: &str, kind: &str| {
         json!([{
             "metadata": {"name": "p", "namespace": "s",
@@ -110,7 +111,7 @@ fn metadata_of_related_objects_is_attached() {
         "nodes": named("n"), "namespaces": named("s")
     });
     let attach_all = Attach { node: true, namespace: true, deployment: true, job: true, cronjob: true };
-    assert_targets(
+    assert_kubernetes_targets(
         Role::Pod,
         attach_all,
         &objects,
@@ -123,7 +124,7 @@ fn metadata_of_related_objects_is_attached() {
     let objects =
         json!({"pods": pod("j", "Job"), "jobs": owned("j", "CronJob", "nightly"), "nodes": named("n")});
     let jobs = Attach { job: true, cronjob: true, ..Attach::default() };
-    assert_targets(
+    assert_kubernetes_targets(
         Role::Pod,
         jobs,
         &objects,
@@ -145,7 +146,7 @@ fn node_targets_use_the_kubelet_address() {
         }
     }, {"metadata": {"name": "without"}}]});
 
-    assert_targets(
+    assert_kubernetes_targets(
         Role::Node,
         Attach::default(),
         &nodes,
@@ -168,7 +169,7 @@ fn services_have_a_target_for_each_port() {
         {"metadata": {"name": "d", "namespace": "s"}, "spec": {"clusterIP": "None"}, "status": {"loadBalancer": {}}}
     ]});
 
-    assert_targets(
+    assert_kubernetes_targets(
         Role::Service,
         Attach::default(),
         &services,
@@ -204,7 +205,7 @@ fn ingresses_have_a_target_for_each_path() {
     };
     let want =
         [line("a.x.org", "/p", "https"), line("a.x.org", "/", "https"), line("b.a.x.org", "/", "http")];
-    assert_targets(Role::Ingress, Attach::default(), &ingresses, &want.concat());
+    assert_kubernetes_targets(Role::Ingress, Attach::default(), &ingresses, &want.concat());
 }
 
 #[test]
@@ -242,7 +243,7 @@ fn endpoints_have_the_labels_of_their_pods_and_services() {
         ),
     ];
 
-    assert_targets(Role::Endpoints, Attach::default(), &objects, &want.concat());
+    assert_kubernetes_targets(Role::Endpoints, Attach::default(), &objects, &want.concat());
 }
 
 #[test]
@@ -284,5 +285,5 @@ fn endpoint_slices_yield_targets_except_for_the_secondary_ip_family() {
         " endpointslice_port_app_protocol=h2c endpointslice_port_name=http endpointslice_port_protocol=TCP";
     let want = [line("10.0.0.1:80", " endpointslice_port=80", ports), line("10.0.0.1", "", "")];
     let attach = Attach { node: true, ..Attach::default() };
-    assert_targets(Role::EndpointSlice, attach, &objects, &want.concat());
+    assert_kubernetes_targets(Role::EndpointSlice, attach, &objects, &want.concat());
 }

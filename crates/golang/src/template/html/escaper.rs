@@ -134,7 +134,7 @@ fn escape_html_text(text: &str, keeps_references: bool, is_unquoted: bool) -> St
 }
 
 fn filter_attribute_name(text: &str) -> String {
-    let name = crate::to_lower(text);
+    let name = crate::lowercase_like_go(text);
     let is_harmless = !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
         && attribute_content_type(&name) == Attr::None
@@ -187,9 +187,9 @@ fn escape_srcset_entry(entry: &str) -> String {
 /// Encodes a value as a JavaScript expression.
 fn encode_js_value(value: &Value) -> String {
     let as_string = value.call_string_method().filter(|_| !matches!(value, Value::Time(_))).map(Value::from);
-    match crate::to_json(as_string.as_ref().unwrap_or(value)) {
+    match crate::encode_go_value_as_json(as_string.as_ref().unwrap_or(value)) {
         // Spaces keep a number or keyword apart from adjacent words.
-        Ok(json) if json.ends_with(script::is_identifier_part) => format!(" {json} "),
+        Ok(json) if json.ends_with(script::is_js_identifier_char) => format!(" {json} "),
         Ok(json) => json,
         // The error message contains no text from the value, so it is safe inside a JavaScript
         // comment.

@@ -73,22 +73,22 @@ pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> Tr
                     .then(|| text[offset + 3..].trim_ascii_start())?
                     .strip_prefix('=')
             });
-            Ok(switch_parser_state_at_offset(
+            Ok(switch_html_parser_state_at_offset(
                 context,
                 State::MetaContentUrl,
                 value.map(|value| text.len() - value.len()),
                 text,
             ))
         }
-        State::MetaContentUrl => Ok(switch_parser_state_at_offset(
+        State::MetaContentUrl => Ok(switch_html_parser_state_at_offset(
             context,
             State::MetaContent,
             text.find(';').map(|offset| offset + 1),
             text,
         )),
-        State::Js => script::advance_context_over_js_code(context, text),
+        State::Js => script::advance_escaping_context_over_js_code(context, text),
         State::JsString(_) | State::JsTemplate | State::JsRegexp => {
-            script::advance_context_over_js_literal(context, text)
+            script::advance_escaping_context_over_js_literal(context, text)
         }
         State::Css => Ok(style::update_escape_context_in_css(context, text)),
         State::CssString(_) | State::CssUrl(_) => style::update_escape_context_in_css_string(context, text),
@@ -103,14 +103,14 @@ pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> Tr
                     (State::Js, text.find(script::LINE_ENDS))
                 }
             };
-            Ok(switch_parser_state_at_offset(context, state, end, text))
+            Ok(switch_html_parser_state_at_offset(context, state, end, text))
         }
     }
 }
 
 /// Sets the parser state to `state` and returns `offset` as the number of bytes consumed. If
 /// `offset` is `None`, keeps the state and consumes all of `text`.
-fn switch_parser_state_at_offset(
+fn switch_html_parser_state_at_offset(
     context: &mut Context,
     state: State,
     offset: Option<usize>,
@@ -181,7 +181,7 @@ fn scan_attribute_name_or_tag_end(context: &mut Context, text: &str) -> Transiti
     if end == start {
         return Err(format!(
             "expected space, attr name, or end of tag, but got {}",
-            crate::quote(&text[start..])
+            crate::quote_go_string(&text[start..])
         ));
     }
 
@@ -202,7 +202,7 @@ fn attribute_name_end(text: &str, start: usize) -> TransitionResult {
     if text[end..].starts_with(['\'', '"', '<']) {
         return Err(format!(
             "{} in attribute name: {}",
-            crate::quote(&text[end..=end]),
+            crate::quote_go_string(&text[end..=end]),
             quoted_excerpt(text)
         ));
     }

@@ -2,7 +2,7 @@
 
 use super::context::{Comment, Context, JsCtx, State};
 use super::markup::{TransitionResult, quoted_excerpt, starts_with_ignoring_case};
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 pub(super) const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 
@@ -24,7 +24,7 @@ const KEYWORDS_BEFORE_REGEXP: [&str; 14] = [
     "void",
 ];
 
-pub(super) fn is_identifier_part(c: char) -> bool {
+pub(super) fn is_js_identifier_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '$' | '_')
 }
 
@@ -44,7 +44,7 @@ pub(super) fn is_js_mime_type(mime_type: &str) -> bool {
 
 /// Returns whether a `/` after the JavaScript `code` starts a regular expression or is a division.
 /// `code` must have no strings, comments or regular expressions.
-fn js_slash_meaning_after(code: &str, before: JsCtx) -> JsCtx {
+fn classify_js_slash_as_regex_or_division(code: &str, before: JsCtx) -> JsCtx {
     let code = code.trim_end_matches(|c: char| c.is_whitespace() && c != '\u{85}' || c == '\u{feff}');
     let Some(last) = code.chars().next_back() else { return before };
     let expects_operand = match last {
@@ -52,14 +52,14 @@ fn js_slash_meaning_after(code: &str, before: JsCtx) -> JsCtx {
         '+' | '-' => (code.len() - code.trim_end_matches(last).len()) % 2 == 1,
         '.' => !code[..code.len() - 1].ends_with(|c: char| c.is_ascii_digit()),
         _ if ",<>=*%&|^?!~([:;{}".contains(last) => true,
-        _ => KEYWORDS_BEFORE_REGEXP.contains(&&code[code.trim_end_matches(is_identifier_part).len()..]),
+        _ => KEYWORDS_BEFORE_REGEXP.contains(&&code[code.trim_end_matches(is_js_identifier_char).len()..]),
     };
     if expects_operand { JsCtx::Regexp } else { JsCtx::DivOp }
 }
 
-pub(super) fn advance_context_over_js_code(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn advance_escaping_context_over_js_code(context: &mut Context, text: &str) -> TransitionResult {
     let offset = text.find(['"', '\'', '`', '/', '{', '}', '<', '-', '#']).unwrap_or(text.len());
-    context.js = js_slash_meaning_after(&text[..offset], context.js);
+    context.js = classify_js_slash_as_regex_or_division(&text[..offset], context.js);
     let rest = &text[offset..];
 
     let comments = [
@@ -102,13 +102,13 @@ pub(super) fn advance_context_over_js_code(context: &mut Context, text: &str) ->
 
 /// Advances the template's escaping context over a JavaScript string, template literal or regular
 /// expression.
-pub(super) fn advance_context_over_js_literal(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn advance_escaping_context_over_js_literal(context: &mut Context, text: &str) -> TransitionResult {
     let mut in_char_class = false;
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
         match (context.state, c) {
             (_, '\\') if chars.next().is_none() => {
-                return Err(format!("unfinished escape sequence in JS string: {}", quote(text)));
+                return Err(format!("unfinished escape sequence in JS string: {}", quote_go_string(text)));
             }
             (State::JsTemplate, '$') if text[offset..].starts_with("${") => {
                 context.braces.push(0);
@@ -134,5 +134,5 @@ pub(super) fn advance_context_over_js_literal(context: &mut Context, text: &str)
             _ => {}
         }
     }
-    if in_char_class { Err(format!("unfinished JS regexp charset: {}", quote(text))) } else { Ok(text.len()) }
+    if in_char_class { Err(format!("unfinished JS regexp charset: {}", quote_go_string(text))) } else { Ok(text.len()) }
 }

@@ -16,7 +16,7 @@ pub(super) fn update_escape_context_in_css(context: &mut Context, text: &str) ->
             "'" => (State::CssString('\''), rest),
             "/" if rest.starts_with('/') => (State::Comment(Comment::CssLine), &rest[1..]),
             "/" if rest.starts_with('*') => (State::Comment(Comment::CssBlock), &rest[1..]),
-            "(" if ends_with_url_keyword(text[..offset].trim_ascii_end()) => {
+            "(" if ends_with_css_url_keyword(text[..offset].trim_ascii_end()) => {
                 let rest = rest.trim_ascii_start();
                 let quote = rest.chars().next().filter(|c| matches!(c, '"' | '\''));
                 (State::CssUrl(quote), &rest[usize::from(quote.is_some())..])
@@ -29,7 +29,7 @@ pub(super) fn update_escape_context_in_css(context: &mut Context, text: &str) ->
     text.len()
 }
 
-fn ends_with_url_keyword(text: &str) -> bool {
+fn ends_with_css_url_keyword(text: &str) -> bool {
     text[text.trim_end_matches(is_css_name_char).len()..].eq_ignore_ascii_case("url")
 }
 
@@ -53,7 +53,7 @@ pub(super) fn update_escape_context_in_css_string(context: &mut Context, text: &
             return Ok(offset + 1);
         }
         if c == '\\' {
-            let unfinished = || format!("unfinished escape sequence in CSS string: {}", crate::quote(text));
+            let unfinished = || format!("unfinished escape sequence in CSS string: {}", crate::quote_go_string(text));
             after_escape = offset + 1 + chars.next().ok_or_else(unfinished)?.1.len_utf8();
         }
     }

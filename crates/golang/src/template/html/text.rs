@@ -3,7 +3,7 @@
 use super::context::{Attr, Comment, Context, Delim, Element, State};
 use super::markup::{self, TransitionResult, is_space, starts_with_ignoring_case};
 use super::script;
-use crate::quote::quote;
+use crate::quote::quote_go_string;
 
 /// The named HTML character references, such as `&quot;`, that can change the escaping context
 /// inside an attribute value.
@@ -95,7 +95,7 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
             State::Text | State::Rcdata => {
                 let tag_start =
                     piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
-                replace_angle_brackets(&mut out, piece, "&lt;", |offset| {
+                replace_selected_less_than_signs(&mut out, piece, "&lt;", |offset| {
                     offset < tag_start && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
                 });
             }
@@ -106,7 +106,7 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
             State::Comment(Comment::JsBlock | Comment::CssBlock) => out.push(' '),
             State::Comment(_) => {}
             _ if state.is_in_javascript_literal() => {
-                replace_angle_brackets(&mut out, piece, "\\x3C", |offset| {
+                replace_selected_less_than_signs(&mut out, piece, "\\x3C", |offset| {
                     ["<script", "</script", "<!--"]
                         .iter()
                         .any(|tag| starts_with_ignoring_case(&piece[offset..], tag))
@@ -121,7 +121,7 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
 
 /// Appends `text` to `out`, writing `replacement` for each `<` whose offset satisfies
 /// `should_replace`.
-fn replace_angle_brackets(
+fn replace_selected_less_than_signs(
     out: &mut String,
     text: &str,
     replacement: &str,
@@ -150,7 +150,7 @@ fn advance_context_over_attribute_value(context: &mut Context, text: &str) -> Tr
     if context.delim == Delim::SpaceOrTagEnd
         && let Some(bad) = value.matches(['"', '\'', '<', '=', '`']).next()
     {
-        return Err(format!("{} in unquoted attr: {}", quote(bad), quote(value)));
+        return Err(format!("{} in unquoted attr: {}", quote_go_string(bad), quote_go_string(value)));
     }
 
     let Some((_, len)) = end else {

@@ -4,7 +4,7 @@ use std::io::{Seek as _, Write as _};
 use std::process::Command;
 
 use super::generate::Generator;
-use super::{Mode, execute_with_test_data};
+use super::{Mode, execute_template_with_test_data};
 
 /// The oldest Go version to compare with. It includes the patch number, because patch releases of
 /// Go change the HTML escaper.
@@ -24,7 +24,7 @@ fn is_recent_go_installed() -> bool {
 }
 
 /// Executes each test template with Go's own packages, and returns its output and error message.
-fn run_cases_in_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
+fn execute_test_templates_with_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
     let mut input = tempfile::tempfile().unwrap();
     input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
     input.rewind().unwrap();
@@ -42,7 +42,7 @@ fn normalize_error(error: &str) -> String {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the environment selects the seed")]
-fn generated_templates_match_go() {
+fn random_templates_produce_the_same_output_as_in_go() {
     if !is_recent_go_installed() {
         println!(
             "skipped: tier peers: Go {} or newer is not installed",
@@ -65,13 +65,13 @@ fn generated_templates_match_go() {
         );
     }
 
-    let expected = run_cases_in_go(&cases);
+    let expected = execute_test_templates_with_go(&cases);
     assert_eq!(expected.len(), cases.len());
 
     let mut differences = Vec::new();
     for ((mode, text), (go_output, go_error)) in cases.iter().zip(&expected) {
         let (output, result) =
-            execute_with_test_data(text, if *mode == "html" { Mode::Html } else { Mode::Text });
+            execute_template_with_test_data(text, if *mode == "html" { Mode::Html } else { Mode::Text });
         let error = result.err().map(|error| error.0).unwrap_or_default();
         if output != *go_output || normalize_error(&error) != normalize_error(go_error) {
             differences

@@ -48,15 +48,15 @@ impl Generator {
         pattern.chars().map(|c| if c == '@' { part(self) } else { c.to_string() }).collect()
     }
 
-    fn random_operand(&mut self) -> String {
+    fn random_template_operand(&mut self) -> String {
         let list = [STRINGS, NUMBERS, OTHERS][self.random_below(3)];
         self.pick_alternative(list)
     }
 
-    fn random_pipeline(&mut self, depth: usize) -> String {
+    fn random_template_pipeline(&mut self, depth: usize) -> String {
         let argument = |this: &mut Self| match this.random_below(5) {
-            0 if depth > 0 => format!("({})", this.random_pipeline(depth - 1)),
-            _ => this.random_operand(),
+            0 if depth > 0 => format!("({})", this.random_template_pipeline(depth - 1)),
+            _ => this.random_template_operand(),
         };
         let pattern = self.pick_alternative(
             "@¦@¦@¦F @¦F @ @¦@ | F¦@ | F @¦and @ @ @¦print @ @¦slice $.Bad 1 4¦index $.Any \"k\" 1",
@@ -87,7 +87,7 @@ impl Generator {
     pub(super) fn random_text_template(&mut self) -> String {
         self.random_control_structure(2, |this| match this.random_below(8) {
             0 => format!("{{{{range {}}}}}{{{{.}}}}{{{{end}}}}", this.pick_alternative(OTHERS)),
-            _ => format!("{{{{{}}}}}", this.random_pipeline(1)),
+            _ => format!("{{{{{}}}}}", this.random_template_pipeline(1)),
         })
     }
 
@@ -110,10 +110,10 @@ impl Generator {
             let size = this.pick_alternative("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
             format!("%{flags}{size}{}|", this.pick_alternative("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
         });
-        // Replace the large numbers among the operands: as the width of a `*` verb, they could
-        // exceed the output limit.
+        // Replace large numbers among the `printf` operands with small ones: used as a `*` width, a
+        // large number could pad the output beyond the template's output limit.
         let operands = self.concat_random_snippets(2, |this| {
-            format!(" {}", this.random_operand().replace("$.F", "5").replace("$.At.Unix", "6"))
+            format!(" {}", this.random_template_operand().replace("$.F", "5").replace("$.At.Unix", "6"))
         });
         format!("{{{{printf {format:?}{operands}}}}}")
     }
@@ -157,7 +157,7 @@ impl Generator {
         let pattern = self.pick_alternative(
             "@¦@¦@¦@¦@¦@¦@¦@¦@¦@¦$.At¦@ | html¦@ | urlquery¦urlquery @ @¦html @¦@ | js¦$x := @",
         );
-        format!("{{{{{}}}}}", self.fill_placeholders(&pattern, Self::random_operand))
+        format!("{{{{{}}}}}", self.fill_placeholders(&pattern, Self::random_template_operand))
     }
 
     pub(super) fn random_html_page(&mut self) -> String {

@@ -28,7 +28,7 @@ pub(super) struct CredentialChain<'a> {
 impl CredentialChain<'_> {
     /// Returns the AWS keys found by the credential chain or, if a role is configured, the keys
     /// from assuming that role with them.
-    pub(super) async fn resolve_keys(&self) -> Result<Keys, ApiError> {
+    pub(super) async fn resolve_aws_access_keys(&self) -> Result<Keys, ApiError> {
         let keys = self.resolve_aws_keys_before_assuming_role().await?;
         let account = self.settings.account;
         if account.role_arn.is_empty() {
@@ -102,7 +102,7 @@ impl CredentialChain<'_> {
             let profile = self.settings.find_profile(name)?;
             let error = |reason: String| ApiError::from_message(format!("profile {name:?}: {reason}"));
             let is_source = !seen.is_empty();
-            let static_keys = validate_profile(profile).map_err(error)?;
+            let static_keys = validate_aws_profile_and_read_static_keys(profile).map_err(error)?;
             if !seen.insert(name) {
                 // A profile can name itself as `source_profile`; its static keys are then used to
                 // assume its role.
@@ -177,7 +177,7 @@ impl CredentialChain<'_> {
 }
 
 /// Validates a profile, and returns its static keys.
-fn validate_profile(profile: &Profile) -> Result<Option<Keys>, String> {
+fn validate_aws_profile_and_read_static_keys(profile: &Profile) -> Result<Option<Keys>, String> {
     let sources: Vec<&str> =
         SOURCE_PROPERTIES.into_iter().filter(|key| profile.has_nonempty_property(key)).collect();
     match sources[..] {

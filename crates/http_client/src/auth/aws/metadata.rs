@@ -8,7 +8,7 @@ use super::Keys;
 use super::settings::Settings;
 use crate::api::{Api, ApiError, Request, parse_json_response, percent_encode};
 use crate::auth::environment::read_credentials_file;
-use crate::auth::token::redact_error;
+use crate::auth::token::redact_secrets_in_error;
 use crate::url::Url;
 
 const IMDS_IPV4: &str = "http://169.254.169.254";
@@ -58,7 +58,7 @@ pub(super) async fn fetch_container_credentials(
         .cloud_metadata_client(TIMEOUT)
         .send_for_json(request)
         .await
-        .map_err(|error| redact_error(&error, &secrets))?;
+        .map_err(|error| redact_secrets_in_error(&error, &secrets))?;
     Keys::from_credentials_response(&response, "Token").map(Some)
 }
 
@@ -70,13 +70,13 @@ async fn check_credentials_url(url: &str) -> Result<(), String> {
         return Ok(());
     }
     let mut addresses = tokio::net::lookup_host((url.host(), url.port())).await.map_err(|e| e.to_string())?;
-    if addresses.all(|address| is_local_credentials_host(address.ip())) {
+    if addresses.all(|address| is_loopback_or_aws_container_credentials_host(address.ip())) {
         return Ok(());
     }
     Err("without https, only loopback, ECS and EKS hosts are allowed".into())
 }
 
-pub(super) fn is_local_credentials_host(address: IpAddr) -> bool {
+pub(super) fn is_loopback_or_aws_container_credentials_host(address: IpAddr) -> bool {
     address.is_loopback() || CONTAINER_HOSTS.contains(&address)
 }
 

@@ -28,7 +28,7 @@ impl Drop for KillOnDrop {
 /// output, which may contain secrets.
 pub(super) async fn aws_keys_from_credential_process(command: &str) -> Result<Keys, ApiError> {
     let error = |reason: String| ApiError::from_message(format!("credential_process: {reason}"));
-    let output = tokio::time::timeout(TIMEOUT, run_credential_process(command)).await;
+    let output = tokio::time::timeout(TIMEOUT, run_aws_credential_process(command)).await;
     let output = output.map_err(|_| error(format!("no result within {TIMEOUT:?}")))?;
     let output: Value =
         serde_json::from_slice(&output.map_err(|e| error(e.to_string()))?).unwrap_or_default();
@@ -38,7 +38,7 @@ pub(super) async fn aws_keys_from_credential_process(command: &str) -> Result<Ke
     Keys::from_credentials_response(&output, "SessionToken").map_err(|e| error(e.to_string()))
 }
 
-async fn run_credential_process(command: &str) -> io::Result<Vec<u8>> {
+async fn run_aws_credential_process(command: &str) -> io::Result<Vec<u8>> {
     let child = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = KillOnDrop(child?);
     let stdout = child.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;

@@ -9,10 +9,10 @@ use model::seam::Clock;
 
 use super::chain::CredentialChain;
 use super::settings::Settings;
-use super::{Account, Credentials, resolve_credentials};
+use super::{Account, Credentials, resolve_aws_credentials};
 use crate::api::{Api, ApiError};
 use crate::auth::cloud::TIMEOUT;
-use crate::auth::sigv4::{SigningInput, canonical_url, signature_headers};
+use crate::auth::sigv4::{SigningInput, build_sigv4_canonical_url, build_sigv4_signature_headers};
 use crate::config::{HttpConfig, Pem, ProxyConfig};
 use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
 
@@ -29,7 +29,7 @@ pub enum S3Service {
 }
 
 /// Returns the digest of `body` for the header `x-amz-checksum-sha256`.
-pub fn sha256(body: &[u8]) -> Vec<u8> {
+pub fn sha256_digest(body: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, body).as_ref().to_vec()
 }
 
@@ -85,7 +85,7 @@ impl S3Signer {
         let fetch = Box::pin(async {
             let settings = Settings::load(&self.account).await?;
             let sts_region = if settings.region().is_empty() { region } else { settings.region() };
-            resolve_credentials(
+            resolve_aws_credentials(
                 &CredentialChain { api: &self.api, settings: &settings, region: sts_region, fips_sts: None },
                 SERVICE,
             )
@@ -95,8 +95,8 @@ impl S3Signer {
             Credentials { region: region.to_owned(), ..self.api.cached_credentials(fetch).await? };
 
         let url = Url::parse(url).map_err(ApiError::from_message)?;
-        let url = canonical_url(&url, url.uri().path())?;
-        let added = signature_headers(
+        let url = build_sigv4_canonical_url(&url, url.uri().path())?;
+        let added = build_sigv4_signature_headers(
             &SigningInput { method, url: &url, headers, body },
             &credentials,
             self.signing_name,
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_dual_stack_endpoint_is_in_the_standard_domain() {
+    async fn s3_dual_stack_endpoint_is_under_amazonaws_com() {
         let account = Account::new(&|name| (name == "AWS_USE_DUALSTACK_ENDPOINT").then(|| "true".to_owned()));
         let signer = S3Signer::new(account, S3Service::Standard, None, Arc::new(SystemClock::new()));
 

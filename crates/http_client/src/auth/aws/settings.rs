@@ -56,14 +56,14 @@ impl<'a> Settings<'a> {
         ])
     }
 
-    fn section_property(&self, section: &str, key: &str) -> &str {
+    fn aws_config_section_value(&self, section: &str, key: &str) -> &str {
         self.profiles.get(section).map_or("", |profile| profile.get(key))
     }
 
     /// Returns the variable `AWS_<KEY>`, or else the property `key` of the selected profile.
     pub(super) fn env_variable_or_profile_property(&self, key: &str) -> &str {
         let variable = self.environment_variable(&format!("AWS_{}", key.to_ascii_uppercase()));
-        first_non_empty_string([variable, self.section_property(self.selected_profile_name(), key)])
+        first_non_empty_string([variable, self.aws_config_section_value(self.selected_profile_name(), key)])
     }
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
@@ -90,7 +90,7 @@ impl<'a> Settings<'a> {
         let configured = first_non_empty_string([
             self.environment_variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
             self.environment_variable("AWS_ENDPOINT_URL"),
-            self.section_property(&services, &format!("{service}.endpoint_url")),
+            self.aws_config_section_value(&services, &format!("{service}.endpoint_url")),
             self.env_variable_or_profile_property("endpoint_url"),
         ]);
         if !configured.is_empty() && !self.is_enabled("ignore_configured_endpoint_urls") {

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::chain::CredentialChain;
 use super::{Credentials, Keys};
-use crate::api::{ApiError, Request, encode_query};
+use crate::api::{ApiError, Request, encode_url_query_string};
 use crate::auth::environment::{first_non_empty_string, read_credentials_file};
-use crate::auth::token::redact_error;
+use crate::auth::token::redact_secrets_in_error;
 use crate::xml;
 
 /// A role to assume. Empty fields are not sent.
@@ -52,7 +52,7 @@ impl CredentialChain<'_> {
             ("DurationSeconds", if is_valid { role.duration_seconds } else { "" }),
             extra,
         ];
-        let body = encode_query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        let body = encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
         let url = format!("{}/", self.settings.service_endpoint("sts", self.region, self.fips_sts));
         Request::post(url, "application/x-www-form-urlencoded; charset=utf-8", body).with_accept("text/xml")
     }
@@ -65,7 +65,7 @@ impl CredentialChain<'_> {
     ) -> Result<Keys, ApiError> {
         let keys = self.api.send(request).await.and_then(|page| {
             let response =
-                xml::parse(&String::from_utf8_lossy(&page.body)).map_err(ApiError::from_message)?;
+                xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(ApiError::from_message)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
             Keys::from_credentials_response(credentials.unwrap_or(&Value::Null), "SessionToken")
@@ -74,7 +74,7 @@ impl CredentialChain<'_> {
             ApiError::from_message(format!(
                 "failed to assume role {}: {}",
                 role.arn,
-                redact_error(&e, &[secret])
+                redact_secrets_in_error(&e, &[secret])
             ))
         })
     }

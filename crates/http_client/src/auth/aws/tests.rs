@@ -1,8 +1,8 @@
 //! Tests of the credential chain against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_urlencoded_form_body, status_response};
-use crate::test_server::stalled_response;
+use crate::auth::mock::{Mock, parse_urlencoded_form_body, http_response_with_status};
+use crate::test_server::response_whose_body_never_arrives;
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
 const CONFIG: &str = r#"
@@ -65,7 +65,7 @@ aws_access_key_id = A
 region = profile-1
 "#;
 
-async fn mock_with_profiles() -> Mock {
+async fn start_mock_with_aws_profiles() -> Mock {
     let mock = Mock::start().await;
     mock.write_file(".aws/config", CONFIG);
     let keys = |name: &str| {
@@ -81,7 +81,7 @@ fn mock_aws_account(mock: &Mock, variables: &str) -> Account {
 }
 
 /// Returns the ID of the access key that the chain finds, or the error message.
-async fn resolved_key_id(mock: &Mock, account: Account) -> String {
+async fn resolve_aws_access_key_id(mock: &Mock, account: Account) -> String {
     account
         .discovery_credentials(&mock.api_client(), "ec2")
         .await
@@ -90,7 +90,7 @@ async fn resolved_key_id(mock: &Mock, account: Account) -> String {
 
 #[tokio::test]
 async fn credential_sources_are_tried_in_aws_sdk_order() {
-    let mock = mock_with_profiles().await;
+    let mock = start_mock_with_aws_profiles().await;
     let sources = [
         ("", "INSTANCE"),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container", "CONTAINER"),
@@ -104,22 +104,22 @@ async fn credential_sources_are_tried_in_aws_sdk_order() {
     let mut variables = String::new();
     for (added, expected) in sources {
         variables = format!("{variables} {added}");
-        assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, &variables)).await, expected);
+        assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, &variables)).await, expected);
     }
 
     let profile = Account { profile: "static".into(), ..mock_aws_account(&mock, &variables) };
-    assert_eq!(resolved_key_id(&mock, profile.clone()).await, "STATIC");
+    assert_eq!(resolve_aws_access_key_id(&mock, profile.clone()).await, "STATIC");
     let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
     assert_eq!(
-        resolved_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
+        resolve_aws_access_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
         "CONFIG>c"
     );
     assert_eq!(parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
 }
 
 #[tokio::test]
-async fn profiles_assume_their_roles() {
-    let mock = mock_with_profiles().await;
+async fn aws_profiles_assume_their_configured_iam_roles() {
+    let mock = start_mock_with_aws_profiles().await;
     let variables = format!("{KEYS} AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container");
     for (profile, expected) in [
         ("own", "OWN>a"),
@@ -134,7 +134,7 @@ async fn profiles_assume_their_roles() {
     ] {
         mock.server.take_requests();
         assert_eq!(
-            resolved_key_id(
+            resolve_aws_access_key_id(
                 &mock,
                 Account { profile: profile.into(), ..mock_aws_account(&mock, &variables) }
             )
@@ -153,8 +153,8 @@ async fn profiles_assume_their_roles() {
 }
 
 #[tokio::test]
-async fn an_unusable_source_never_falls_through_to_the_instance_role() {
-    let mock = mock_with_profiles().await;
+async fn unusable_aws_credential_source_never_falls_back_to_the_instance_role() {
+    let mock = start_mock_with_aws_profiles().await;
     for (variables, expected) in [
         ("AWS_PROFILE=sso", "profile \"sso\": sso_session is not supported"),
         ("AWS_PROFILE=mfa", "mfa_serial is not supported"),
@@ -171,7 +171,7 @@ async fn an_unusable_source_never_falls_through_to_the_instance_role() {
         ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w", "none: No such file"),
         ("AWS_EC2_METADATA_DISABLED=TRUE", "disabled by AWS_EC2_METADATA_DISABLED"),
     ] {
-        let error = resolved_key_id(&mock, mock_aws_account(&mock, variables)).await;
+        let error = resolve_aws_access_key_id(&mock, mock_aws_account(&mock, variables)).await;
         assert!(error.contains(expected) && !error.contains("canary"), "{variables}: {error}");
     }
     assert_eq!(mock.server.take_requests().len(), 0);
@@ -179,9 +179,9 @@ async fn an_unusable_source_never_falls_through_to_the_instance_role() {
 
 #[tokio::test]
 async fn an_unreadable_config_file_is_skipped() {
-    let mock = mock_with_profiles().await;
+    let mock = start_mock_with_aws_profiles().await;
     assert_eq!(
-        resolved_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
         "STATIC"
     );
 }
@@ -189,58 +189,58 @@ async fn an_unreadable_config_file_is_skipped() {
 #[tokio::test]
 async fn imdsv1_is_used_if_no_session_token_is_available() {
     for code in [403, 404, 405, 0] {
-        let respond = move || if code == 0 { stalled_response() } else { status_response(code, "") };
+        let respond = move || if code == 0 { response_whose_body_never_arrives() } else { http_response_with_status(code, "") };
         let mock =
             Mock::start_with_overrides(move |request| (request.uri == "/latest/api/token").then(respond))
                 .await;
-        assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE", "{code}");
+        assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE", "{code}");
         if code != 0 {
             let error =
-                resolved_key_id(&mock, mock_aws_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
+                resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
             assert!(error.contains(&format!("HTTP status {code}")), "{error}");
         }
     }
 }
 
 #[tokio::test]
-async fn instance_keys_are_fetched_when_imdsv2_is_required() {
+async fn ec2_instance_credentials_are_fetched_when_imdsv2_is_required() {
     let mock = Mock::start_with_overrides(|request| {
         let is_denied =
             request.uri.contains("meta-data") && request.header("x-aws-ec2-metadata-token") != "v2";
-        is_denied.then(|| status_response(401, ""))
+        is_denied.then(|| http_response_with_status(401, ""))
     })
     .await;
-    assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
 }
 
 #[tokio::test]
-async fn expired_keys_are_used_only_from_the_metadata_service() {
-    let mock = mock_with_profiles().await;
+async fn expired_aws_credentials_are_accepted_only_from_the_instance_metadata_service() {
+    let mock = start_mock_with_aws_profiles().await;
     mock.clock.advance(Duration::from_secs(3600));
-    assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
     assert!(
-        resolved_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
     );
 }
 
 #[tokio::test]
 async fn the_container_token_is_sent_and_never_shown() {
     let mock = Mock::start_with_overrides(|request| {
-        Some(status_response(403, format!("bad token {}", request.header("authorization"))))
+        Some(http_response_with_status(403, format!("bad token {}", request.header("authorization"))))
     })
     .await;
     mock.write_file("token", "canary-token\n");
     let variables =
         "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
-    let error = resolved_key_id(&mock, mock_aws_account(&mock, variables)).await;
+    let error = resolve_aws_access_key_id(&mock, mock_aws_account(&mock, variables)).await;
     assert!(error.contains("403") && !error.contains("canary"), "{error}");
     assert_eq!(mock.server.take_requests()[0].header("authorization"), "canary-token");
-    assert!(!metadata::is_local_credentials_host([192, 0, 2, 1].into()));
+    assert!(!metadata::is_loopback_or_aws_container_credentials_host([192, 0, 2, 1].into()));
 }
 
 #[tokio::test]
-async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
-    let mock = mock_with_profiles().await;
+async fn aws_region_comes_from_the_environment_the_profile_or_instance_metadata() {
+    let mock = start_mock_with_aws_profiles().await;
     for (variables, expected) in [
         ("AWS_REGION=a-1 AWS_DEFAULT_REGION=b-1", "a-1"),
         ("AWS_DEFAULT_REGION=b-1 AWS_PROFILE=static", "b-1"),
@@ -267,7 +267,7 @@ async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
 
 /// Checks the endpoint URLs of AWS services. The URLs are only built; no requests are sent to them.
 #[tokio::test]
-async fn endpoints_follow_partitions_and_overrides() {
+async fn aws_endpoint_urls_follow_the_region_partition_and_configured_overrides() {
     let mock = Mock::start().await;
     mock.write_file(
         ".aws/config",

@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::header::WWW_AUTHENTICATE;
 
 use super::AzureAd;
-use crate::api::{Api, ApiError, Request, encode_query};
+use crate::api::{Api, ApiError, Request, encode_url_query_string};
 use crate::auth::environment::{first_non_empty_string, read_credentials_file};
-use crate::auth::token::{FORM_CONTENT_TYPE, Token, fetch_token};
+use crate::auth::token::{FORM_CONTENT_TYPE, Token, fetch_access_token};
 
 const IMDS: &str = "http://169.254.169.254";
 const TOKEN_PATH: &str = "/metadata/identity/oauth2/token";
@@ -31,7 +31,7 @@ pub(super) async fn request_managed_identity_token(
     let resource = azure.scope.strip_suffix("/.default").unwrap_or(&azure.scope);
     let get = |url: &str, version: &str, identity: (&str, &str)| {
         let fields = [("api-version", version), ("resource", resource), identity];
-        let fields = encode_query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        let fields = encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
         Request::get(format!("{url}{}{fields}", if url.contains('?') { '&' } else { '?' }))
     };
     let require_system_identity = |host: &str| match client {
@@ -65,7 +65,7 @@ pub(super) async fn request_managed_identity_token(
         get(msi_endpoint, "2017-09-01", identity).with_header("secret", msi_secret)?
     } else if !msi_endpoint.is_empty() {
         require_system_identity("Cloud Shell")?;
-        Request::post(msi_endpoint, FORM_CONTENT_TYPE, encode_query([("resource", resource)]))
+        Request::post(msi_endpoint, FORM_CONTENT_TYPE, encode_url_query_string([("resource", resource)]))
             .with_header("metadata", "true")?
     } else if (!endpoint.is_empty() && !variable("IMDS_ENDPOINT").is_empty())
         || (pod_host.is_empty() && tokio::fs::try_exists(ARC_AGENT).await.unwrap_or(false))
@@ -83,7 +83,7 @@ pub(super) async fn request_managed_identity_token(
         get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).with_header("metadata", "true")?
     };
 
-    fetch_token(api, request, &[header, msi_secret]).await
+    fetch_access_token(api, request, &[header, msi_secret]).await
 }
 
 /// Requests a token from the Arc agent, which first challenges the client with a key file that only
@@ -107,6 +107,6 @@ pub(super) async fn token_from_arc_challenge(
     };
 
     let key = read_credentials_file(file).await?;
-    fetch_token(api, request.with_header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()])
+    fetch_access_token(api, request.with_header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()])
         .await
 }

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use super::*;
 use crate::api::Request;
 use crate::auth::mock::{
-    Mock, encode_pem, parse_urlencoded_form_body, status_response, test_private_key_pem, test_public_key,
+    Mock, encode_pem, parse_urlencoded_form_body, http_response_with_status, test_private_key_pem, test_public_key,
     verify_jwt,
 };
 use crate::test_server::RecordedRequest;
@@ -13,7 +13,7 @@ use crate::test_server::RecordedRequest;
 const IDS: &str = "AZURE_TENANT_ID=tenant AZURE_CLIENT_ID=client";
 const RESOURCE: &str = "resource=api%3A%2F%2Fmonitor%2F";
 
-async fn fetch_token_and_capture_request(
+async fn fetch_azure_token_and_capture_request(
     mock: &Mock,
     credential: Credential,
     variables: &str,
@@ -37,7 +37,7 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
     let mock = Mock::start().await;
     mock.write_file("token", "jwt\n");
     let mut variables = IDS.to_owned();
-    let managed = fetch_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
+    let managed = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
     assert!(managed.uri.ends_with(&format!("{RESOURCE}&client_id=client")), "{}", managed.uri);
 
     for (added, grant, field, value) in [
@@ -52,7 +52,7 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
         ),
     ] {
         variables = format!("{variables} {added}");
-        let sent = fetch_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
+        let sent = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
         assert_eq!(sent.uri, "/tenant/oauth2/v2.0/token");
         let form = parse_urlencoded_form_body(&sent);
         let fields = ["grant_type", "client_id", "scope", field].map(|name| &*form[name]);
@@ -63,7 +63,7 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
         [("AZURE_TOKEN_CREDENTIALS=dev", "not supported"), ("AZURE_CLIENT_SECRET=s", "no tenant")]
     {
         assert!(
-            fetch_token_and_capture_request(&mock, Credential::Sdk, variables)
+            fetch_azure_token_and_capture_request(&mock, Credential::Sdk, variables)
                 .await
                 .unwrap_err()
                 .contains(expected)
@@ -85,13 +85,13 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
         let sent =
-            fetch_token_and_capture_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
+            fetch_azure_token_and_capture_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
         assert_eq!(sent.uri.clone() + &String::from_utf8_lossy(&sent.body), format!("{uri}{RESOURCE}"));
         assert_eq!(sent.header(header), value);
     }
 
     let error =
-        fetch_token_and_capture_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
+        fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
             .await
             .unwrap_err();
     assert!(error.contains("Cloud Shell cannot select"), "{error}");
@@ -101,7 +101,7 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
 async fn arc_key_files_outside_the_agent_directory_are_rejected() {
     static FILE: OnceLock<String> = OnceLock::new();
     let mock = Mock::start_with_overrides(|request| {
-        let mut challenge = status_response(401, "");
+        let mut challenge = http_response_with_status(401, "");
         challenge
             .headers_mut()
             .insert("www-authenticate", format!("Basic realm={}", FILE.get()?).parse().unwrap());
@@ -138,7 +138,7 @@ async fn certificate_credential_sends_a_signed_assertion() {
     let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand_placeholders(file).into()).to_vec();
     let certificate = Certificate { files, has_password: false, send_chain: true };
 
-    let sent = fetch_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
+    let sent = fetch_azure_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
         .await
         .unwrap();
     let (header, claims) = verify_jwt(&parse_urlencoded_form_body(&sent)["client_assertion"]);
@@ -147,16 +147,16 @@ async fn certificate_credential_sends_a_signed_assertion() {
     assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
 
     let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });
-    assert!(fetch_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
+    assert!(fetch_azure_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
 }
 
 #[tokio::test]
-async fn an_error_that_repeats_the_secret_is_redacted() {
+async fn client_secret_is_redacted_from_azure_token_errors() {
     let mock = Mock::start_with_overrides(|request| {
-        Some(status_response(401, format!("AADSTS7000215 {:?}", parse_urlencoded_form_body(request))))
+        Some(http_response_with_status(401, format!("AADSTS7000215 {:?}", parse_urlencoded_form_body(request))))
     })
     .await;
-    let error = fetch_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
+    let error = fetch_azure_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
         .await
         .unwrap_err();
     assert!(error.contains("AADSTS7000215") && !error.contains("canary"), "{error}");

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::auth::aws::Account;
-use crate::auth::mock::{Mock, signing_key_id, status_response};
+use crate::auth::mock::{Mock, signing_key_id, http_response_with_status};
 use crate::auth::{azure, google};
 use crate::request_client::{CallError, OutboundRequest, RequestClient};
-use crate::test_server::{Server, redirect_response, text_response};
+use crate::test_server::{Server, redirect_response, prometheus_text_format_response};
 
 fn client_with_cloud_auth_provider(mock: &Mock, provider: Provider) -> RequestClient {
-    let http = HttpConfig { auth: provider.into_auth(&|_| None), ..HttpConfig::default() };
+    let http = HttpConfig { auth: provider.into_cloud_auth_with_env_proxy(&|_| None), ..HttpConfig::default() };
     RequestClient::new(&http, "test", mock.clock.clone())
 }
 
@@ -23,7 +23,7 @@ fn aws_provider_with_role(mock: &Mock) -> Provider {
 }
 
 /// Posts to `url`, and returns the secrets that were sent.
-async fn post_samples(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallError> {
+async fn send_test_post_request(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallError> {
     let request = OutboundRequest {
         method: http::Method::POST,
         url: &Secret::new(url),
@@ -36,17 +36,17 @@ async fn post_samples(client: &RequestClient, url: String) -> Result<Vec<Secret>
 }
 
 #[tokio::test]
-async fn nothing_is_sent_until_the_role_is_assumed() {
+async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
     let mock = Mock::start_with_overrides(move |_| {
-        down.load(Ordering::SeqCst).then(|| status_response(403, "AccessDenied"))
+        down.load(Ordering::SeqCst).then(|| http_response_with_status(403, "AccessDenied"))
     })
     .await;
     let client = client_with_cloud_auth_provider(&mock, aws_provider_with_role(&mock));
     let url = mock.server.url("//write/");
 
-    let error = post_samples(&client, url.clone()).await.unwrap_err();
+    let error = send_test_post_request(&client, url.clone()).await.unwrap_err();
     assert!(
         !error.sent && error.reason.contains("sigv4: failed to get credentials: failed to assume role role"),
         "{error}"
@@ -55,7 +55,7 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
     is_down.store(false, Ordering::SeqCst);
     for seconds in [1, 3000, 300] {
         mock.clock.advance(Duration::from_secs(seconds));
-        assert_eq!(post_samples(&client, url.clone()).await.unwrap(), [Secret::new("session-token")]);
+        assert_eq!(send_test_post_request(&client, url.clone()).await.unwrap(), [Secret::new("session-token")]);
     }
 
     let requests = mock.server.take_requests();
@@ -73,14 +73,14 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_host_gets_no_credentials() {
-    let other = Server::start_on_other_host(|_| text_response("")).await;
+async fn redirect_to_another_host_gets_no_aws_credentials() {
+    let other = Server::start_on_other_host(|_| prometheus_text_format_response("")).await;
     let location = other.url("/");
     let mock = Mock::start_with_overrides(move |request| {
         (request.uri == "/write").then(|| redirect_response(&location))
     })
     .await;
-    post_samples(
+    send_test_post_request(
         &client_with_cloud_auth_provider(&mock, aws_provider_with_role(&mock)),
         mock.server.url("/write"),
     )
@@ -91,7 +91,7 @@ async fn a_redirect_to_another_host_gets_no_credentials() {
 }
 
 #[tokio::test]
-async fn tokens_are_sent_as_bearer_tokens_and_cached() {
+async fn google_and_azure_tokens_are_sent_as_bearer_tokens_and_cached() {
     let mock = Mock::start().await;
     let look_up = mock.mock_env_var_lookup("GOOGLE_CLOUD_QUOTA_PROJECT=project");
     let google = GoogleIam {
@@ -114,7 +114,7 @@ async fn tokens_are_sent_as_bearer_tokens_and_cached() {
     ] {
         let client = client_with_cloud_auth_provider(&mock, provider);
         for _ in 0..2 {
-            post_samples(&client, mock.server.url("/write")).await.unwrap();
+            send_test_post_request(&client, mock.server.url("/write")).await.unwrap();
         }
         let [_, _, second] = &mock.server.take_requests()[..] else { panic!("expected one token request") };
         assert!(second.header("authorization").starts_with(token));

@@ -3,7 +3,7 @@
 use super::*;
 use crate::auth::mock::{Mock, parse_urlencoded_form_body, test_private_key_pem, verify_jwt};
 
-async fn fetch_token_and_project(
+async fn fetch_google_token_and_quota_project(
     mock: &Mock,
     file: Option<&Value>,
     variables: &str,
@@ -21,46 +21,46 @@ async fn fetch_token_and_project(
     token.map(|(token, project)| format!("{}{project}", token.expose())).map_err(|error| error.to_string())
 }
 
-fn authorized_user_file(path: &str) -> Value {
+fn google_user_credentials_json(path: &str) -> Value {
     json!({"type": "authorized_user", "client_id": "c", "refresh_token": "r", "token_uri": format!("$URL{path}")})
 }
 
 #[tokio::test]
-async fn default_credentials_are_found_in_order() {
+async fn google_default_credentials_are_searched_in_order_of_precedence() {
     let mock = Mock::start().await;
-    assert!(fetch_token_and_project(&mock, None, "").await.unwrap().starts_with("/computeMetadata/"));
+    assert!(fetch_google_token_and_quota_project(&mock, None, "").await.unwrap().starts_with("/computeMetadata/"));
     assert!(mock.server.take_requests()[0].uri.ends_with("?scopes=write"));
 
     mock.write_file(
         ".config/gcloud/application_default_credentials.json",
-        &authorized_user_file("/gcloud/token").to_string(),
+        &google_user_credentials_json("/gcloud/token").to_string(),
     );
-    assert_eq!(fetch_token_and_project(&mock, None, "").await.unwrap(), "/gcloud/token");
+    assert_eq!(fetch_google_token_and_quota_project(&mock, None, "").await.unwrap(), "/gcloud/token");
 
     let named = "GOOGLE_APPLICATION_CREDENTIALS=$DIR/named.json";
     assert!(
-        fetch_token_and_project(&mock, None, named).await.unwrap_err().contains("named.json: No such file")
+        fetch_google_token_and_quota_project(&mock, None, named).await.unwrap_err().contains("named.json: No such file")
     );
-    mock.write_file("named.json", &authorized_user_file("/named/token").to_string());
-    assert_eq!(fetch_token_and_project(&mock, None, named).await.unwrap(), "/named/token");
+    mock.write_file("named.json", &google_user_credentials_json("/named/token").to_string());
+    assert_eq!(fetch_google_token_and_quota_project(&mock, None, named).await.unwrap(), "/named/token");
 
-    let mut configured = authorized_user_file("/configured/token");
+    let mut configured = google_user_credentials_json("/configured/token");
     configured["quota_project_id"] = " project".into();
     assert_eq!(
-        fetch_token_and_project(&mock, Some(&configured), named).await.unwrap(),
+        fetch_google_token_and_quota_project(&mock, Some(&configured), named).await.unwrap(),
         "/configured/token project"
     );
 }
 
 #[tokio::test]
-async fn service_account_credentials_send_a_signed_assertion() {
+async fn google_service_account_credentials_send_a_signed_jwt_assertion() {
     let mock = Mock::start().await;
     let mut file = json!({
         "type": "service_account", "client_email": "a@b", "private_key": test_private_key_pem(), "private_key_id": "k",
         "token_uri": "$URL/token",
     });
 
-    assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
+    assert_eq!(fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap(), "/token");
     let (header, claims) =
         verify_jwt(&parse_urlencoded_form_body(&mock.server.take_requests()[0])["assertion"]);
     assert_eq!(header["kid"], "k");
@@ -70,11 +70,11 @@ async fn service_account_credentials_send_a_signed_assertion() {
     );
 
     file["universe_domain"] = "example.com".into();
-    assert_eq!(verify_jwt(&fetch_token_and_project(&mock, Some(&file), "").await.unwrap()).1["sub"], "a@b");
+    assert_eq!(verify_jwt(&fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap()).1["sub"], "a@b");
 }
 
 #[tokio::test]
-async fn federated_tokens_are_exchanged_and_service_accounts_impersonated() {
+async fn google_external_account_tokens_are_exchanged_and_service_accounts_impersonated() {
     let mock = Mock::start().await;
     mock.write_file("subject", "jwt\n");
     let mut file = json!({"type": "external_account", "audience": "pool", "token_url": "$URL/token"});
@@ -85,16 +85,16 @@ async fn federated_tokens_are_exchanged_and_service_accounts_impersonated() {
         json!({"url": "$URL/subject", "headers": {"X-Key": "jwt"}, "format": format}),
     ] {
         file["credential_source"] = source;
-        assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
+        assert_eq!(fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap(), "/token");
         let form = parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap());
         assert_eq!(["subject_token", "audience", "scope"].map(|name| &*form[name]), ["jwt", "pool", "write"]);
     }
 
     let by_user =
-        json!({"type": "impersonated_service_account", "source_credentials": authorized_user_file("/token")});
+        json!({"type": "impersonated_service_account", "source_credentials": google_user_credentials_json("/token")});
     for mut file in [file.clone(), by_user] {
         file["service_account_impersonation_url"] = "$URL/impersonate".into();
-        assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "impersonated");
+        assert_eq!(fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap(), "impersonated");
         let request = mock.server.take_requests().pop().unwrap();
         assert_eq!(request.header("authorization"), "Bearer /token");
         assert_eq!(serde_json::from_slice::<Value>(&request.body).unwrap()["scope"], json!(["write"]));
@@ -102,11 +102,11 @@ async fn federated_tokens_are_exchanged_and_service_accounts_impersonated() {
 
     file["credential_source"] = json!({"environment_id": "aws1", "url": "$URL/subject"});
     assert!(
-        fetch_token_and_project(&mock, Some(&file), "")
+        fetch_google_token_and_quota_project(&mock, Some(&file), "")
             .await
             .unwrap_err()
             .contains("key.json: only a credential_source with")
     );
-    let unknown = fetch_token_and_project(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
+    let unknown = fetch_google_token_and_quota_project(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
     assert!(unknown.contains("type \"other\" are not supported"), "{unknown}");
 }

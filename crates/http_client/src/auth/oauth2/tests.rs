@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::auth::mock::{
-    Mock, parse_urlencoded_form_body, status_response, test_private_key_pem, verify_jwt,
+    Mock, parse_urlencoded_form_body, http_response_with_status, test_private_key_pem, verify_jwt,
 };
 use crate::config::TlsConfig;
 use crate::secret::Source;
@@ -55,9 +55,9 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
 }
 
 #[tokio::test]
-async fn custom_grant_type_and_form_encoded_response_are_supported() {
+async fn oauth2_supports_a_custom_grant_type_and_a_form_encoded_token_response() {
     let mock = Mock::start_with_overrides(|_| {
-        Some(status_response(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))
+        Some(http_response_with_status(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))
     })
     .await;
     let endpoint_params = [("grant_type".to_owned(), Secret::new("password"))].into();
@@ -69,7 +69,7 @@ async fn custom_grant_type_and_form_encoded_response_are_supported() {
 }
 
 #[tokio::test]
-async fn debug_output_is_unchanged_without_the_jwt_grant() {
+async fn oauth2_debug_output_omits_jwt_fields_unless_the_jwt_grant_is_used() {
     let shown = format!("{:?}", test_oauth2_settings(&Mock::start().await));
     let start = r#"OAuth2 { client_id: "me", client_secret: Inline(), scopes: ["a", "b"], token_url: <secret>, endpoint_params: {}, tls: "#;
     assert!(shown.starts_with(start) && shown.ends_with(" }, proxy: None }"), "{shown}");

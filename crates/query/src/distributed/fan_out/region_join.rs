@@ -47,8 +47,8 @@ impl RegionMerger {
         }
     }
 
-    /// Merges the `responses` for the subexpressions `parts` into one partial result, and records
-    /// which regions had data.
+    /// Merges the regions' `responses` for the pushed-down subexpressions `parts` into one partial
+    /// query result, and records which regions had data.
     pub(super) fn merge_region_responses(
         &self,
         parts: &[Part],

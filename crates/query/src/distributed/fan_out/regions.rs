@@ -19,11 +19,13 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// a fifth of the query's remaining time is reserved.
 const MAX_RESERVED_TIME: Duration = Duration::from_secs(10);
 
-/// How long to wait for a region that can only fill gaps in series recorded by other regions.
+/// How long to wait for a region that the query result is complete without, because it can only
+/// fill gaps in series that the recording rules of other regions write.
 const DISPENSABLE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether `reader` queries whole regions, each of which it presents as a shard.
-pub(crate) fn reads_from_regions(reader: &dyn ShardReader) -> bool {
+/// Whether `reader` queries whole regions instead of the shards of one cluster. It then presents
+/// each region as one shard.
+pub(crate) fn is_cross_region_reader(reader: &dyn ShardReader) -> bool {
     reader.region_of_shard(ShardId(0)).is_some()
 }
 
@@ -34,16 +36,16 @@ impl FanOut<'_> {
         })
     }
 
-    /// Strips the trailer with the timeout and the warnings from a region's `response`, forwards
-    /// the warnings, and deducts `elapsed` from the region's remaining time. Returns the number of
+    /// Removes the region's timeout and warnings from the end of its `response`, forwards the
+    /// warnings, and deducts `elapsed` from the region's remaining time. Returns the number of
     /// bytes that were fetched from a third-party store.
-    pub(super) fn consume_response_trailer(
+    pub(super) fn extract_region_timeout_and_warnings(
         &self,
         shards: &[ShardId],
         response: &mut Vec<u8>,
         elapsed: Duration,
     ) -> u64 {
-        let Some(region) = super::region_name(self.reader, shards) else { return 0 };
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return 0 };
         let Some((rest, seconds)) = response.split_last_chunk() else { return 0 };
         let timeout = Duration::try_from_secs_f64(f64::from_le_bytes(*seconds)).unwrap_or(Duration::MAX);
         response.truncate(rest.len());
@@ -63,15 +65,15 @@ impl FanOut<'_> {
         store_bytes
     }
 
-    /// Returns the deadline for the response of `shards`. A region's timeout covers all round trips
-    /// of a query.
+    /// Returns the deadline for the response of the node or region that serves `shards`. A region's
+    /// timeout is shared by all requests of one query.
     pub(super) fn response_deadline(&self, shards: &[ShardId]) -> Instant {
         let now = Instant::now();
         let mut remaining = self.deadline.saturating_duration_since(now);
         if self.may_omit_shards_from_result(shards) {
             remaining -= (remaining / 5).min(MAX_RESERVED_TIME);
         }
-        let Some(region) = super::region_name(self.reader, shards) else { return now + remaining };
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return now + remaining };
         if self
             .missing_regions
             .is_some_and(|missing_regions| missing_regions.is_result_complete_without_region(&region))
@@ -87,7 +89,7 @@ impl FanOut<'_> {
 
     /// Returns the outcome of a request that has reached its [`FanOut::response_deadline`].
     pub(super) fn handle_request_timeout(&self, shards: Vec<ShardId>) -> Result<RequestOutcome, QueryError> {
-        let was_limited = super::region_name(self.reader, &shards)
+        let was_limited = super::region_name_of_shards(self.reader, &shards)
             .is_some_and(|region| self.time_left.lock().contains_key(&region));
         if was_limited && Instant::now() < self.deadline {
             return Ok(RequestOutcome::Retry {
@@ -103,7 +105,7 @@ impl FanOut<'_> {
         }
 
         self.budget.mark_timed_out();
-        let location = super::region_name(self.reader, &shards).map(|name| format!(" in region {name}"));
+        let location = super::region_name_of_shards(self.reader, &shards).map(|name| format!(" in region {name}"));
         Err(QueryError::Timeout(format!(
             "query timed out in expression evaluation{}",
             location.unwrap_or_default()
@@ -116,7 +118,7 @@ impl FanOut<'_> {
         shards: &[ShardId],
         failure: Failure,
     ) -> Result<RequestOutcome, QueryError> {
-        let Some(region) = super::region_name(self.reader, shards) else { return Err(failure.into()) };
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return Err(failure.into()) };
         let message = format!("region {region} returned an error: {}", failure.message);
         if let Some(missing_regions) =
             self.missing_regions.filter(|_| self.may_omit_shards_from_result(shards))
@@ -134,11 +136,12 @@ impl FanOut<'_> {
         Err(Failure { code, message, ..failure }.into())
     }
 
-    /// Awaits `responses`, marking the query as stalled if regions are slow. The responses of fast
-    /// regions hold memory in the meantime, which must not block other queries.
+    /// Awaits `responses`, and marks the query as stalled if regions are slow. The responses of
+    /// fast regions hold memory in the meantime, and a stalled query is the first to give up memory
+    /// that other queries need.
     pub(super) async fn await_with_stall_tracking<T>(&self, responses: impl Future<Output = T>) -> T {
         let mut responses = pin!(responses);
-        if reads_from_regions(self.reader) {
+        if is_cross_region_reader(self.reader) {
             match timeout(STALL_THRESHOLD, &mut responses).await {
                 Ok(result) => return result,
                 Err(_) => self.account.set_waiting_for_slow_region(true),

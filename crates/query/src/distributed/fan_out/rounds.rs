@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Pushdown, evaluate_pushdowns, plan_with_shared_selectors};
+use engine::distribute::{Part, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions, plan_query_with_series_shared_across_nodes};
 use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
@@ -25,11 +25,12 @@ pub(super) struct Rounds<'r> {
     pub(super) context: &'r EvalContext,
     /// The nodes or regions that evaluate pushed-down subexpressions, each with its shards.
     pub(super) groups: Vec<NodeShards>,
-    /// The regions that replicate each other, and therefore return raw series.
+    /// The regions that hold copies of each other's data. They return raw series, so that
+    /// duplicates can be removed before evaluation.
     pub(super) replicated_groups: Vec<NodeShards>,
     pub(super) regions: RegionMerger,
-    /// The query permit for the next merge or evaluation step on this node; `None` if one must be
-    /// acquired first.
+    /// The concurrency permit that this node holds for the query's next merge or evaluation step;
+    /// `None` if one must be acquired first.
     pub(super) permit: Option<Permit>,
     pub(super) network: NetworkStats,
     pub(super) global_metrics: GlobalMetrics,
@@ -104,7 +105,7 @@ impl Rounds<'_> {
     }
 
     fn build_distributed_query_plan(&self, pushdown: Pushdown) -> Result<Plan, Failure> {
-        Ok(plan_with_shared_selectors(self.expr, self.grid, self.context, pushdown, &|matchers| {
+        Ok(plan_query_with_series_shared_across_nodes(self.expr, self.grid, self.context, pushdown, &|matchers| {
             self.global_metrics.may_select_global_rule_metric(matchers)
         })?)
     }
@@ -152,7 +153,7 @@ fn merge_responses_and_finish_query(
         moved.add_network_traffic(transfer_stats(&series));
         let source = raw.merged_raw_series_source(series).map_err(Failure::from)?;
         merged
-            .merge(evaluate_pushdowns(plan.pushed_down_subexpressions(), &source, context, 0)?)
+            .merge(evaluate_pushed_down_subexpressions(plan.pushed_down_subexpressions(), &source, context, 0)?)
             .map_err(Failure::from)?;
     }
 
@@ -160,5 +161,5 @@ fn merge_responses_and_finish_query(
         return Ok((Err(error.to_owned()), moved));
     }
     regions.merge_global_rule_series(&mut merged);
-    Ok((Ok(plan.evaluate_root(merged, context).map_err(Failure::from)?), moved))
+    Ok((Ok(plan.evaluate_query_from_merged_partials(merged, context).map_err(Failure::from)?), moved))
 }

@@ -82,8 +82,8 @@ pub(super) fn is_legacy_label_name(name: &str) -> bool {
 pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let format_matcher = |matcher: &Matcher| {
         let name = matcher.name();
-        let name = if is_legacy_label_name(name) { name.to_owned() } else { golang::quote(name) };
-        format!("{name}{}{}", matcher.match_op().as_str(), golang::quote(matcher.value()))
+        let name = if is_legacy_label_name(name) { name.to_owned() } else { golang::quote_go_string(name) };
+        format!("{name}{}{}", matcher.match_op().as_str(), golang::quote_go_string(matcher.value()))
     };
     format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
 }
@@ -92,6 +92,6 @@ pub(super) fn seconds_to_ms(seconds: f64) -> i64 {
     (seconds * 1_000.0).round() as i64
 }
 
-pub(super) fn format_seconds(ms: i64) -> String {
+pub(super) fn format_ms_as_decimal_seconds(ms: i64) -> String {
     format!("{}.{:03}", ms.div_euclid(1_000), ms.rem_euclid(1_000))
 }

@@ -9,7 +9,7 @@ use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetad
 use serde::Deserialize;
 
 use super::json::{
-    QuotedFloat, format_seconds, format_selector, invalid_response_error, is_legacy_label_name, seconds_to_ms,
+    QuotedFloat, format_ms_as_decimal_seconds, format_selector, invalid_response_error, is_legacy_label_name, seconds_to_ms,
 };
 use super::session::{Params, Session};
 use crate::StoreKind;
@@ -39,7 +39,7 @@ struct MetadataJson {
 }
 
 /// Escapes a label name for use in a URL path, as Prometheus expects it.
-fn escape_label_name_for_path(name: &str) -> String {
+fn escape_label_name_for_url_path(name: &str) -> String {
     if is_legacy_label_name(name) {
         return name.to_owned();
     }
@@ -60,12 +60,12 @@ impl Session<'_> {
         if self.store.store_kind() == StoreKind::VictoriaMetrics {
             // Without a `start` parameter later than the Unix epoch, VictoriaMetrics searches only
             // the last five minutes.
-            fields.push(("start", format_seconds(start.max(1_000))));
+            fields.push(("start", format_ms_as_decimal_seconds(start.max(1_000))));
         } else if range.after > TimeRange::ALL.after {
-            fields.push(("start", format_seconds(start)));
+            fields.push(("start", format_ms_as_decimal_seconds(start)));
         }
         if range.until < TimeRange::ALL.until {
-            fields.push(("end", format_seconds(range.until)));
+            fields.push(("end", format_ms_as_decimal_seconds(range.until)));
         }
         fields
     }
@@ -135,7 +135,7 @@ impl Session<'_> {
 
         let external = &self.profile.external;
         let mut selectors = external.translate_to_exact_selectors(&request.matchers);
-        let path = format!("/api/v1/label/{}/values", escape_label_name_for_path(name));
+        let path = format!("/api/v1/label/{}/values", escape_label_name_for_url_path(name));
         let fields = self.series_selection_params(&selectors, request.range);
         let mut values: Vec<String> = self.call_prometheus_api(Method::GET, &path, fields).await?.data;
 
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn label_names_are_escaped_as_prometheus_expects() {
-        assert_eq!(escape_label_name_for_path("job_name"), "job_name");
-        assert_eq!(escape_label_name_for_path("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
+        assert_eq!(escape_label_name_for_url_path("job_name"), "job_name");
+        assert_eq!(escape_label_name_for_url_path("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
     }
 }

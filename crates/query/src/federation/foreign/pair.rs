@@ -13,7 +13,7 @@ use super::server::Server;
 use crate::RegionLink as _;
 
 /// Runs `read` on all `servers` concurrently, and returns the outcomes in the order of `servers`.
-pub(super) async fn read_all_replicas<T>(
+pub(super) async fn read_from_all_prometheus_replicas<T>(
     servers: &[Server],
     tenant: &TenantId,
     read: impl AsyncFn(&Server) -> Result<T, Failure>,
@@ -49,8 +49,9 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
     let wait = async {
         sleep(config.hedge_after.max(started.elapsed())).await;
 
-        // A replica that was too slow last time must not delay every query.
-        while !server.is_lagging.load(Ordering::Relaxed) && responds_to_probe(server, tenant).await {
+        // Stop waiting for a replica that was already too slow for the previous query, so that it
+        // does not delay every query.
+        while !server.is_lagging.load(Ordering::Relaxed) && is_replica_responding_to_probe(server, tenant).await {
             sleep(config.hedge_after).await;
         }
     };
@@ -59,7 +60,7 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
     timeout_at(started + config.timeout / 2, wait).await.unwrap_or_default();
 }
 
-async fn responds_to_probe(server: &Server, tenant: &TenantId) -> bool {
+async fn is_replica_responding_to_probe(server: &Server, tenant: &TenantId) -> bool {
     let status = timeout(server.link.config.hedge_after, server.link.probe_region_endpoints(tenant)).await;
     status.is_ok_and(|status| status.endpoints.iter().any(|(_, outcome)| outcome.is_ok()))
 }

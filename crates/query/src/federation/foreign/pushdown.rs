@@ -47,22 +47,22 @@ const GROUP_STEP_BYTES: u64 = 20;
 
 /// Returns the only selector of `expr` and its range in ms, or `None` if `expr` cannot be pushed
 /// down to a store. A selector without a range depends on the lookback delta.
-fn find_single_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
+fn find_sole_selector_for_pushdown(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => Some((selector, None)),
         ExprKind::Matrix(matrix) if matrix.range_expr.is_none() => {
             Some((&mut matrix.selector, Some(matrix.range_ms)))
         }
-        ExprKind::Paren(inner) => find_single_selector(inner),
+        ExprKind::Paren(inner) => find_sole_selector_for_pushdown(inner),
         ExprKind::Call(call) if PUSHDOWN_FUNCTIONS.contains(&call.function.name) => {
-            find_single_selector(call.args.first_mut()?)
+            find_sole_selector_for_pushdown(call.args.first_mut()?)
         }
         ExprKind::Binary(binary)
             if binary.op.is_comparison() || ["+", "-", "*", "/"].contains(&binary.op.as_str()) =>
         {
             match (&binary.lhs.kind, &binary.rhs.kind) {
-                (_, ExprKind::Number { .. }) => find_single_selector(&mut binary.lhs),
-                (ExprKind::Number { .. }, _) => find_single_selector(&mut binary.rhs),
+                (_, ExprKind::Number { .. }) => find_sole_selector_for_pushdown(&mut binary.lhs),
+                (ExprKind::Number { .. }, _) => find_sole_selector_for_pushdown(&mut binary.rhs),
                 _ => None,
             }
         }
@@ -83,7 +83,7 @@ fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     let expr = promql::parse(text, &promql::ParseOptions::ALL).ok()?;
     let ExprKind::Aggregate(aggregate) = &expr.kind else { return None };
     let mut inner = aggregate.expr.clone();
-    let (selector, range_ms) = find_single_selector(&mut inner)?;
+    let (selector, range_ms) = find_sole_selector_for_pushdown(&mut inner)?;
 
     // The selector must name one metric, and the grouping must not use the name. It then does not
     // matter at which point the store's engine drops the name.
@@ -107,7 +107,7 @@ impl SimpleAggregation {
     /// Builds the PromQL query for this aggregation over the series of `matchers`.
     fn to_promql(&self, matchers: &[Matcher]) -> String {
         let mut aggregate = self.aggregate.clone();
-        if let Some((selector, _)) = find_single_selector(&mut aggregate.expr) {
+        if let Some((selector, _)) = find_sole_selector_for_pushdown(&mut aggregate.expr) {
             selector.name.clear();
             selector.matchers = matchers.to_vec();
         }
@@ -139,7 +139,7 @@ fn inexact_pushdown_error(reason: &str) -> Failure {
 
 /// Converts one result series of the query from [`SimpleAggregation::to_promql`] into the per-step
 /// values of an aggregation group.
-fn to_group_values(
+fn convert_series_to_aggregation_group(
     labels: &Labels,
     floats: impl Iterator<Item = (i64, f64)>,
     op: AggregateOp,
@@ -180,8 +180,8 @@ impl Store {
         let is_enabled = match (self.link.config.pushdown, self.store_kind()) {
             (StorePushdown::Always, _)
             | (StorePushdown::Exact, StoreKind::Prometheus | StoreKind::Thanos) => true,
-            // Most Mimir versions ignore the `lookback_delta` parameter, so only range selectors
-            // are pushed down.
+            // Most Mimir versions ignore the `lookback_delta` parameter, on which instant selectors
+            // depend, so only aggregations over range selectors are pushed down.
             (StorePushdown::Exact, StoreKind::Mimir) => simple.range_ms.is_some(),
             _ => false,
         };
@@ -202,7 +202,7 @@ impl Store {
             session.evaluate_aggregation(&simple, part.step_grid(), context.lookback_ms).await
         });
         let mut groups = match outcome {
-            Err(failure) if is_query_rejection(&failure) => {
+            Err(failure) if is_pushdown_rejected_by_store(&failure) => {
                 self.record_raw_series_fallback(&failure.message);
                 return Ok(None);
             }
@@ -282,7 +282,7 @@ impl Session<'_> {
             }
             self.budget.charge_memory(GROUP_STEP_BYTES * grid.count as u64)?;
             let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
-            groups.push(to_group_values(&labels, series.float_samples(), op, grid)?);
+            groups.push(convert_series_to_aggregation_group(&labels, series.float_samples(), op, grid)?);
         }
         Ok(groups)
     }
@@ -307,7 +307,7 @@ impl Session<'_> {
 
 /// Whether the store rejected only the pushed-down query, so that raw series may still be
 /// available. For example, a proxy may allow only remote read.
-fn is_query_rejection(failure: &Failure) -> bool {
+fn is_pushdown_rejected_by_store(failure: &Failure) -> bool {
     matches!(failure.code, Code::Invalid | Code::Execution) || failure.is_http_rejection()
 }
 
@@ -334,13 +334,13 @@ mod tests {
     }
 
     #[test]
-    fn misaligned_steps_and_overflowing_averages_are_rejected() {
+    fn pushdown_results_with_misaligned_steps_or_overflowing_averages_are_rejected() {
         let grid = StepGrid::for_range_query(1_500, 3_500, 2_000);
-        let read = |op, point| to_group_values(&Labels::empty(), std::iter::once(point), op, grid);
+        let read = |op, point| convert_series_to_aggregation_group(&Labels::empty(), std::iter::once(point), op, grid);
 
         assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
         for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {
-            assert!(is_query_rejection(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
+            assert!(is_pushdown_rejected_by_store(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
 use super::json::{format_selector, invalid_response_error};
-use super::replica_label::split_read_by_replica_label;
+use super::replica_label::split_remote_read_by_replica_label;
 use super::session::{Params, Session};
 use crate::StoreKind;
 use crate::federation::download::{MemoryCharge, TRUNCATED};
@@ -108,7 +108,7 @@ impl Session<'_> {
         let matchers = self.profile.external.translate_to_superset_selector(&request.matchers);
         let mut selected = Vec::new();
         let mut charge = MemoryCharge::new(self.budget);
-        for read in split_read_by_replica_label(&matchers, &self.profile.replica) {
+        for read in split_remote_read_by_replica_label(&matchers, &self.profile.replica) {
             for mut series in self.remote_read_series(&read.matchers, request.range, &mut charge).await? {
                 series.set_labels(
                     self.profile.without_replica_labels(&read.strip_added_replica_labels(series.labels())),
@@ -153,13 +153,13 @@ impl Session<'_> {
         charge: &mut MemoryCharge,
     ) -> Result<Vec<RawSeries>, Failure> {
         let streamed =
-            remote_read::encode_streamed_request(range, matchers).map_err(invalid_response_error)?;
+            remote_read::encode_streamed_remote_read_request(range, matchers).map_err(invalid_response_error)?;
         let (response, _body_charge) = match self.send_remote_read(streamed).await {
             // Prometheus can abort a streamed response whose range ends within deleted samples, so
             // retry without streaming.
-            Err(failure) if is_aborted_stream(&failure) => {
+            Err(failure) if is_aborted_remote_read_stream(&failure) => {
                 let unstreamed =
-                    remote_read::encode_request(range, matchers).map_err(invalid_response_error)?;
+                    remote_read::encode_remote_read_request(range, matchers).map_err(invalid_response_error)?;
                 self.send_remote_read(unstreamed).await?
             }
             outcome => outcome?,
@@ -197,18 +197,19 @@ impl Session<'_> {
         range: TimeRange,
         charge: &mut MemoryCharge,
     ) -> Result<Vec<RawSeries>, Failure> {
-        // The decompressed response and its samples are in memory together for a moment.
+        // Charge twice the decompressed size to the query's memory budget, because the response and
+        // the samples decoded from it are briefly in memory together.
         let mut transient = MemoryCharge::new(self.budget);
-        let declared_bytes = model::varint::read(body).map_or(0, |(length, _)| length as u32 as usize);
+        let declared_bytes = model::varint::read_varint(body).map_or(0, |(length, _)| length as u32 as usize);
         let limit = self.server.link.context.max_response_bytes;
         transient.charge_bytes_to_query_budget(2 * declared_bytes.min(limit))?;
 
-        let batch = remote_read::decode_response(body, limit).map_err(invalid_response_error)?.batch;
+        let batch = remote_read::decode_remote_read_response(body, limit).map_err(invalid_response_error)?.batch;
         let mut builder = LabelsBuilder::new();
         let mut parsed = Vec::with_capacity(batch.series.len());
         for series in &batch.series {
             let labels = batch.series_labels(series, &mut builder).map_err(invalid_response_error)?;
-            let data = SeriesData { labels, ..formats::import::samples_from_batch(&batch, series, range) };
+            let data = SeriesData { labels, ..formats::import::extract_series_samples_from_batch(&batch, series, range) };
             charge.charge_bytes_to_query_budget(formats::import::estimate_memory_bytes(&data))?;
             parsed.push(RawSeries::Samples(data));
         }
@@ -305,7 +306,7 @@ impl Session<'_> {
     }
 }
 
-fn is_aborted_stream(failure: &Failure) -> bool {
+fn is_aborted_remote_read_stream(failure: &Failure) -> bool {
     failure.message.contains(TRUNCATED)
         || failure.message.contains("connection closed before message completed")
 }
@@ -316,7 +317,7 @@ fn format_range_selector(matchers: &[Matcher], range: TimeRange) -> String {
 
 fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result<Vec<RawSeries>, Failure> {
     let mut parsed = Vec::new();
-    while let Some((frame, length)) = remote_read::read_frame(body).map_err(invalid_response_error)? {
+    while let Some((frame, length)) = remote_read::decode_remote_read_frame(body).map_err(invalid_response_error)? {
         charge.charge_bytes_to_query_budget(length + frame.len() * size_of::<RawSeries>())?;
         body = &body[length..];
         for mut series in frame {
@@ -344,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_may_span_frames_and_a_truncated_frame_is_an_error() {
+    fn remote_read_series_may_span_frames_and_a_truncated_frame_is_an_error() {
         let data = SeriesData {
             labels: Labels::from_pairs([("__name__", "up")]).unwrap(),
             timestamps: (1..=1_000).collect(),
@@ -355,7 +356,7 @@ mod tests {
         remote_read::write_chunked_frames(
             &mut body,
             &[("__name__", "up")],
-            &remote_read::encode_chunks(&data),
+            &remote_read::encode_samples_as_chunks(&data),
             0,
             1,
         );

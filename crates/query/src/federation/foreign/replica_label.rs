@@ -25,19 +25,19 @@ pub(super) struct ReplicaRead {
 
 impl ReplicaRead {
     pub(super) fn strip_added_replica_labels(&self, labels: &Labels) -> Labels {
-        remove_labels_with_same_value(labels, &self.added)
+        remove_matching_label_pairs(labels, &self.added)
     }
 }
 
 /// Returns `labels` without those that `added` has with the same value.
-fn remove_labels_with_same_value(labels: &Labels, added: &Labels) -> Labels {
+fn remove_matching_label_pairs(labels: &Labels, added: &Labels) -> Labels {
     labels.filter_labels_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
 }
 
 /// Splits `matchers` into remote read requests that together return each selected series exactly
 /// once, and possibly other series. `replica` holds the server's external labels that name the
 /// replica.
-pub(super) fn split_read_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
+pub(super) fn split_remote_read_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
     let mut reads = vec![ReplicaRead { matchers: matchers.to_vec(), added: Labels::empty() }];
     for (name, value) in replica.iter() {
         let selects_absent = matchers.iter().all(|matcher| matcher.name() != name || matcher.matches_empty());
@@ -49,8 +49,9 @@ pub(super) fn split_read_by_replica_label(matchers: &[Matcher], replica: &Labels
                 reads.push(ReplicaRead { matchers, added: read.added.with_label(name, value) });
             }
 
-            // Prometheus interprets an equality matcher on its own external label as selecting the
-            // series without that label, so such a matcher is removed.
+            // In remote read, Prometheus interprets an equality matcher on its own external label
+            // as selecting the series without that label. Remove such a matcher, because this
+            // request is for the series that have the label.
             read.matchers.retain(|matcher| {
                 (matcher.name(), matcher.match_op(), matcher.value()) != (name, MatchOp::Equal, value)
             });
@@ -64,8 +65,9 @@ pub(super) fn split_read_by_replica_label(matchers: &[Matcher], replica: &Labels
 /// The labels that series have on a server, without the replica labels that remote read adds.
 pub(super) struct StoredLabels {
     replica: Labels,
-    /// Maps each label set that a remote read may return to the stored label sets that produce it.
-    /// Empty if no series has a replica label with the server's value.
+    /// Maps each label set that a remote read may return, after Prometheus has added its replica
+    /// label, to the stored label sets that produce it. Empty if no stored series has a replica
+    /// label with the server's value.
     by_returned: BTreeMap<Labels, BTreeSet<Labels>>,
 }
 
@@ -88,7 +90,7 @@ impl StoredLabels {
     ) -> Result<Option<Labels>, Failure> {
         let is_selected = |labels: &Labels| labels_match_all(matchers, labels);
         let Some(stored) = self.by_returned.get(returned) else {
-            return Ok(Some(remove_labels_with_same_value(returned, &self.replica)).filter(is_selected));
+            return Ok(Some(remove_matching_label_pairs(returned, &self.replica)).filter(is_selected));
         };
 
         let selected = stored.iter().find(|labels| is_selected(labels));
@@ -121,9 +123,10 @@ impl Session<'_> {
         // warns about that, so these warnings are discarded.
         let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
         let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
-        // The label name lookup misses replica labels in Prometheus's own `remote_read` store, and
-        // each server of an HA pair would then remove them from different series. In that case the
-        // full list of series is needed.
+        // If Prometheus itself reads from a `remote_read` store, its label name lookup misses the
+        // replica labels of the series there, and the responses of the two servers of an HA pair
+        // would have them removed from different series. In that case the full list of series is
+        // needed.
         let needs_series_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
         let may_have_own_replica_label = !own_label_selectors.is_empty()
             && (needs_series_list

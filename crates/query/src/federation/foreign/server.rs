@@ -22,8 +22,9 @@ use crate::{StoreKind, StorePushdown};
 const PROFILE_MAX_AGE: Duration = Duration::from_secs(10);
 /// How long a status request for a region waits for the configuration of one of its servers.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The replica label that Thanos's documentation uses. Targets use the same name, so it counts as a
-/// replica label only when it is an external label of a Prometheus HA pair.
+/// The label that names an HA replica in Thanos's documentation. Scrape targets also expose labels
+/// of this name, so it counts as a replica label only when it is an external label of a Prometheus
+/// HA pair.
 const THANOS_REPLICA_LABEL: &str = "replica";
 
 /// One replica of a Prometheus HA pair, or all endpoints of any other third-party store.
@@ -175,7 +176,7 @@ impl Server {
             replica: external.filter_labels_by_name(|name| self.is_replica_label(name)),
             replica_label_names: Vec::new(),
             has_remote_read: remote_read_config_lines(&yaml).next().is_some(),
-            has_unfiltered_remote_read: has_unfiltered_remote_read(&yaml),
+            has_unfiltered_remote_read: has_remote_read_without_external_label_filter(&yaml),
         }))
     }
 
@@ -232,7 +233,7 @@ impl Server {
         path: &str,
     ) -> Result<StatusResponse<T>, Failure> {
         let request = RegionRequest { path, is_path_optional: true, ..RegionRequest::default() };
-        match self.link.fetch_body(tenant, &request).await {
+        match self.link.fetch_response_body_from_region(tenant, &request).await {
             Ok(body) => Ok(serde_json::from_slice::<Envelope<T>>(&body)
                 .map_or(StatusResponse::Hidden, |envelope| StatusResponse::Available(envelope.data))),
             Err(failure) if failure.code != Code::Unavailable || failure.is_http_rejection() => {
@@ -283,8 +284,8 @@ impl Server {
             Some(findings)
         };
 
-        // A timeout yields no findings, because the status probes already report an unresponsive
-        // server.
+        // If reading the server's configuration times out, return no warnings, because the health
+        // probes already report an unresponsive server.
         tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await.ok().flatten().unwrap_or_default()
     }
 }
@@ -297,7 +298,7 @@ fn remote_read_config_lines(yaml: &str) -> impl Iterator<Item = &str> {
 
 /// Whether any `remote_read` entry has `filter_external_labels` disabled, in which case Prometheus
 /// omits the key.
-fn has_unfiltered_remote_read(yaml: &str) -> bool {
+fn has_remote_read_without_external_label_filter(yaml: &str) -> bool {
     let count = |text: &str| remote_read_config_lines(yaml).filter(|line| line.contains(text)).count();
     count("filter_external_labels: true") < count("- url:")
 }

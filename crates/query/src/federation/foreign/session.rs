@@ -13,7 +13,7 @@ use model::{Code, Failure, StepGrid, TenantId};
 use serde::de::DeserializeOwned;
 
 use super::Store;
-use super::json::{Envelope, Matrix, format_seconds, invalid_response_error};
+use super::json::{Envelope, Matrix, format_ms_as_decimal_seconds, invalid_response_error};
 use super::server::{Profile, Server};
 use crate::federation::download::{ChargingReader, MemoryCharge, is_gzipped};
 use crate::federation::link::RegionRequest;
@@ -116,12 +116,12 @@ impl Session<'_> {
         // Without `max_source_resolution`, Thanos may read downsampled blocks.
         fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
         if grid.count == 1 {
-            fields.push(("time", format_seconds(grid.start)));
+            fields.push(("time", format_ms_as_decimal_seconds(grid.start)));
             return self.call_prometheus_api(Method::POST, "/api/v1/query", fields).await;
         }
         fields.extend([
-            ("start", format_seconds(grid.start)),
-            ("end", format_seconds(grid.last_step_time())),
+            ("start", format_ms_as_decimal_seconds(grid.start)),
+            ("end", format_ms_as_decimal_seconds(grid.last_step_time())),
             ("step", format!("{}ms", grid.step)),
         ]);
         self.call_prometheus_api(Method::POST, "/api/v1/query_range", fields).await

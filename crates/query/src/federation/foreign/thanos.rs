@@ -20,7 +20,7 @@ const MAX_STEPS: i64 = 10_000;
 
 /// A period in which a series lacks an expected sample.
 struct Gap {
-    /// The timestamp of the sample before the gap.
+    /// The timestamp of the series' last sample before the gap.
     after: i64,
     /// The timestamp of the last millisecond of the gap in the series.
     until: i64,
@@ -31,7 +31,7 @@ struct Gap {
 
 /// Returns the periods in which the series `data` lacks an expected sample, including one between
 /// its last sample and `end`.
-fn find_gaps(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
+fn find_sample_gaps_in_series(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
     data.timestamps.iter().enumerate().filter_map(move |(index, &after)| {
         let interval = index.checked_sub(1).map(|before| after - data.timestamps[before]);
         let next = data.timestamps.get(index + 1);
@@ -50,8 +50,8 @@ fn find_gaps(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
 
 /// Returns evaluation times that cover the beginning of every gap in `series`, or `None` if there
 /// are no gaps.
-fn eval_times_covering_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid> {
-    let spans = series.iter().flat_map(|data| find_gaps(data, end));
+fn query_steps_covering_sample_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid> {
+    let spans = series.iter().flat_map(|data| find_sample_gaps_in_series(data, end));
     let spans = spans.map(|gap| (gap.after + 1, gap.until.min(gap.after + WINDOW_MS - 1)));
     let (first, last) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
 
@@ -63,9 +63,9 @@ fn eval_times_covering_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid>
 
 /// Adds a staleness marker to each gap in the series `data` that contains one of the ascending
 /// `stale_times`.
-fn add_staleness_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
+fn insert_staleness_markers_into_gaps(data: &mut SeriesData, stale_times: &[i64], end: i64) {
     let mut markers = SeriesData::default();
-    for gap in find_gaps(data, end) {
+    for gap in find_sample_gaps_in_series(data, end) {
         let first_inside = stale_times.get(stale_times.partition_point(|time| *time <= gap.after));
         if let Some(&time) = first_inside.filter(|time| **time <= gap.until) {
             markers.timestamps.push(gap.expected_at.map_or(time, |due| due.min(time)));
@@ -78,19 +78,19 @@ fn add_staleness_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
 impl Session<'_> {
     pub(super) async fn select_from_thanos(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         let (mut series, charge) = self.query_samples(request).await?;
-        if let Some(grid) = eval_times_covering_gaps(&series, request.range.until) {
+        if let Some(grid) = query_steps_covering_sample_gaps(&series, request.range.until) {
             let stale_times = self.query_times_when_series_are_stale(request, grid).await?;
             for data in &mut series {
                 if let Some(times) = stale_times.get(&data.labels) {
-                    add_staleness_markers(data, times, request.range.until);
+                    insert_staleness_markers_into_gaps(data, times, request.range.until);
                 }
             }
         }
         Ok(self.strip_replica_labels_from_series(series, charge))
     }
 
-    /// Queries, for each series of each replica, the times of `grid` at which the series is stale:
-    /// it has a recent sample but no current value.
+    /// Queries Thanos for the times of `grid` at which each series, not deduplicated across
+    /// replicas, is stale: it has a recent sample but no current value.
     async fn query_times_when_series_are_stale(
         &self,
         request: &SelectRequest,
@@ -113,20 +113,20 @@ impl Session<'_> {
 
 #[cfg(test)]
 mod tests {
-    use formats::import::is_stale_at;
+    use formats::import::is_staleness_marker_at_position;
 
     use super::*;
 
-    fn series_at_seconds(seconds: &[i64]) -> SeriesData {
+    fn series_with_samples_at_seconds(seconds: &[i64]) -> SeriesData {
         let timestamps = seconds.iter().map(|second| second * 1_000).collect();
         SeriesData { timestamps, values: vec![1.0; seconds.len()], ..SeriesData::default() }
     }
 
     #[test]
     fn series_without_gaps_need_no_staleness_query() {
-        assert!(eval_times_covering_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
+        assert!(query_steps_covering_sample_gaps(&[series_with_samples_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
         assert_eq!(
-            eval_times_covering_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 100_500)
+            query_steps_covering_sample_gaps(&[series_with_samples_at_seconds(&[0, 15, 30, 45])], 100_500)
                 .unwrap()
                 .last_step_time(),
             100_500
@@ -134,11 +134,11 @@ mod tests {
     }
 
     #[test]
-    fn only_gaps_in_which_the_series_is_stale_get_a_marker() {
-        let mut data = series_at_seconds(&[0, 15, 30, 200, 215, 230, 400, 415]);
-        add_staleness_markers(&mut data, &[20_000, 260_000, 275_000, 440_000], 500_000);
+    fn thanos_series_get_staleness_markers_only_in_gaps_where_they_are_stale() {
+        let mut data = series_with_samples_at_seconds(&[0, 15, 30, 200, 215, 230, 400, 415]);
+        insert_staleness_markers_into_gaps(&mut data, &[20_000, 260_000, 275_000, 440_000], 500_000);
 
-        let markers = (0..data.timestamps.len()).filter(|index| is_stale_at(&data, *index));
+        let markers = (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index));
         assert_eq!(markers.map(|index| data.timestamps[index]).collect::<Vec<_>>(), [245_000, 430_000]);
     }
 }

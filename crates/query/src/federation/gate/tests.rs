@@ -27,7 +27,7 @@ impl ShardReader for SingleShardReader {
     }
 }
 
-fn frontend_with_reader(reader: Arc<dyn ShardReader>) -> Frontend {
+fn query_frontend_with_shard_reader(reader: Arc<dyn ShardReader>) -> Frontend {
     let config = Config { max_concurrency: 2, ..Config::default() };
     Frontend::new(reader, config, Arc::new(SystemClock::new()), &mut Registry::default())
 }
@@ -62,7 +62,7 @@ impl RegionTransport for MockRegion {
             source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
             let fragment = engine::distribute::Fragment::decode(&request)?;
             let context = fragment.eval_context(model::seam::QueryBudget::unlimited());
-            Ok(engine::distribute::evaluate_pushdowns(&fragment.parts, &source, &context, 0)?.encode())
+            Ok(engine::distribute::evaluate_pushed_down_subexpressions(&fragment.parts, &source, &context, 0)?.encode())
         })
     }
 }
@@ -102,11 +102,11 @@ fn request_limiter_for_mock_region(name: &str, mock: &Arc<MockRegion>) -> Arc<Re
 }
 
 /// Returns a frontend over the regions `eu` (healthy) and `lab`, and the mock of `lab`.
-fn two_region_frontend(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
-    two_region_frontend_with_mock(Arc::default(), is_lab_required)
+fn query_frontend_over_two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+    query_frontend_over_two_regions_with_mock(Arc::default(), is_lab_required)
 }
 
-fn two_region_frontend_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+fn query_frontend_over_two_regions_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
     let region = |name: &str, mock: Arc<MockRegion>, required| Region {
         name: name.to_owned(),
         label: Some(name.to_owned()),
@@ -128,11 +128,11 @@ fn two_region_frontend_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) ->
         region("eu", Arc::default(), true),
         region("lab", Arc::clone(&lab), is_lab_required),
     ]);
-    (frontend_with_reader(federation), lab)
+    (query_frontend_with_shard_reader(federation), lab)
 }
 
 /// Runs an instant query and returns its warnings.
-async fn run_query(
+async fn run_instant_query_and_return_warnings(
     frontend: &Frontend,
     text: &str,
     timeout: Option<Duration>,
@@ -148,25 +148,25 @@ async fn run_query(
 }
 
 #[tokio::test]
-async fn queries_waiting_for_a_region_release_their_permits() {
-    let (frontend, lab) = two_region_frontend(true);
+async fn queries_waiting_for_a_region_release_their_concurrency_permits() {
+    let (frontend, lab) = query_frontend_over_two_regions(true);
     *lab.delay.lock() = HOUR;
 
     tokio::select! {
         biased;
-        _ = join_all((0..10).map(|_| run_query(&frontend, "sum(up)", None))) => panic!("the query of eu waited for lab"),
-        warnings = run_query(&frontend, "sum(up{__region__='eu'})", None) => assert!(warnings.unwrap().is_empty()),
+        _ = join_all((0..10).map(|_| run_instant_query_and_return_warnings(&frontend, "sum(up)", None))) => panic!("the query of eu waited for lab"),
+        warnings = run_instant_query_and_return_warnings(&frontend, "sum(up{__region__='eu'})", None) => assert!(warnings.unwrap().is_empty()),
     }
 }
 
 #[tokio::test]
 async fn a_short_query_timeout_omits_an_optional_region() {
-    let (frontend, lab) = two_region_frontend(false);
+    let (frontend, lab) = query_frontend_over_two_regions(false);
     *lab.delay.lock() = HOUR;
 
     // Tokio's paused clock advances only while no task is running.
     tokio::time::pause();
-    let mut query = std::pin::pin!(run_query(&frontend, "sum(up)", Some(25 * SECOND)));
+    let mut query = std::pin::pin!(run_instant_query_and_return_warnings(&frontend, "sum(up)", Some(25 * SECOND)));
     assert!(timeout(19 * SECOND, &mut query).await.is_err());
     tokio::time::advance(SECOND).await;
     tokio::time::resume();
@@ -176,9 +176,9 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 
 #[tokio::test]
 async fn region_that_the_result_does_not_need_is_omitted_before_its_timeout() {
-    let (frontend, lab) = two_region_frontend(true);
+    let (frontend, lab) = query_frontend_over_two_regions(true);
     *lab.delay.lock() = HOUR;
-    let missing = MissingRegions::new(true).with_dispensable_regions(["lab".to_owned()].into());
+    let missing = MissingRegions::new(true).with_regions_not_needed_for_result(["lab".to_owned()].into());
     let options =
         Options { missing_regions: Some(missing.clone()), ..Options::for_tenant(TenantId::anonymous()) };
 
@@ -196,8 +196,8 @@ async fn region_that_the_result_does_not_need_is_omitted_before_its_timeout() {
 async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
     let lab =
         MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
-    let (frontend, _) = two_region_frontend_with_mock(Arc::new(lab), false);
-    let warnings = run_query(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
+    let (frontend, _) = query_frontend_over_two_regions_with_mock(Arc::new(lab), false);
+    let warnings = run_instant_query_and_return_warnings(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
     assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
 }
 
@@ -207,10 +207,10 @@ async fn region_errors_name_the_region_and_fail_the_query_only_if_it_is_required
         [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable]
     {
         for is_required in [false, true] {
-            let (frontend, lab) = two_region_frontend(is_required);
+            let (frontend, lab) = query_frontend_over_two_regions(is_required);
             *lab.error.lock() = Some(code);
 
-            let outcome = run_query(&frontend, "sum(up)", None).await;
+            let outcome = run_instant_query_and_return_warnings(&frontend, "sum(up)", None).await;
             assert_eq!(outcome.is_err(), is_required, "{code:?}");
             assert!(!matches!(outcome, Err(QueryError::Parse(_))), "it is not the user's mistake");
             let text = outcome.map_or_else(|error| error.to_string(), |warnings| warnings.concat());

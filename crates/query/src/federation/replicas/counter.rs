@@ -1,9 +1,9 @@
-//! Finds where a sample of one replica belongs among those of another, by the value of the counter.
+//! Orders a counter sample of one HA replica among the samples of another replica by its value.
 //!
 //! Timestamps cannot decide this, because clocks differ. Two samples in the wrong order look like a
 //! reset, for which `rate` adds the whole counter.
 
-use formats::import::{CounterSample, counter_samples};
+use formats::import::{CounterSample, non_stale_counter_samples};
 use model::seam::SeriesData;
 
 /// The maximum clock skew between replicas, in ms.
@@ -32,7 +32,7 @@ pub(super) struct ReplicaCounter(Vec<CounterSample>);
 
 impl ReplicaCounter {
     pub(super) fn from_series(data: &SeriesData) -> Self {
-        Self(counter_samples(data))
+        Self(non_stale_counter_samples(data))
     }
 
     /// Whether, judging by counter values, the sample of `other` at `timestamp` was scraped before
@@ -103,8 +103,9 @@ impl ReplicaCounter {
         })
     }
 
-    /// Returns the insertion index at which a sample of another replica adds no counter reset, or
-    /// `None` if there is none within the maximum clock skew.
+    /// Returns the position among this replica's counter samples at which a sample of another HA
+    /// replica can be inserted without causing a counter reset, or `None` if there is none within
+    /// the maximum clock skew.
     fn insertion_index_by_counter_value(&self, (timestamp, value): CounterSample) -> Option<usize> {
         let by_time = self.insertion_index_by_time(timestamp);
         let first = self.insertion_index_by_time(timestamp.saturating_sub_unsigned(MAX_SKEW_MS));

@@ -1,7 +1,7 @@
 //! Merges replicas that scrape one counter with random gaps, restarts and clock offsets, and
 //! compares the result with the true counter.
 
-use formats::import::counter_resets;
+use formats::import::find_counter_resets;
 use model::Labels;
 use model::seam::SeriesData;
 
@@ -67,8 +67,8 @@ impl Target {
     }
 }
 
-/// Computes the increase as PromQL's `counter_increase` does, without extrapolation.
-fn counter_increase(data: &SeriesData) -> f64 {
+/// Computes the increase of a counter as PromQL's `increase` does, without extrapolation.
+fn counter_increase_without_extrapolation(data: &SeriesData) -> f64 {
     data.values.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] }).sum()
 }
 
@@ -87,14 +87,14 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         let mut times = [first.as_slice(), &second].concat();
         times.sort_unstable();
         let all_scrapes = target.scraped_series(&times, 0);
-        let resets = counter_resets(&all_scrapes).len();
-        assert!(counter_resets(&merged).len() <= resets, "seed {seed}");
+        let resets = find_counter_resets(&all_scrapes).len();
+        assert!(find_counter_resets(&merged).len() <= resets, "seed {seed}");
 
         // The merge may leave out a few scrapes at each end of a stretch between counter resets. If
         // each replica has at most one sample, the scrape interval is unknown and the tolerance
         // does not apply.
         let tolerance = (resets as i64 + 1) * 2 * (2 * INTERVAL + skew.abs());
-        let loss = counter_increase(&all_scrapes) - counter_increase(&merged);
+        let loss = counter_increase_without_extrapolation(&all_scrapes) - counter_increase_without_extrapolation(&merged);
         let has_interval = first.len().max(second.len()) > 1;
         assert!(loss >= 0.0 && (loss <= tolerance as f64 || !has_interval), "seed {seed}: {loss}");
     }

@@ -18,13 +18,13 @@ pub(super) enum Assessment<'a> {
 
 /// Returns the term and index of the last entry, by which Raft decides which log is more up to
 /// date.
-pub(super) fn log_position(log: &ReplicaLog) -> (u64, u64) {
+pub(super) fn last_raft_log_term_and_index(log: &ReplicaLog) -> (u64, u64) {
     (log.last.term, log.last.index)
 }
 
 pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
     let survivors: Vec<&ReplicaLog> = logs.iter().filter(|log| log.group == group).collect();
-    if survivors.iter().any(|candidate| is_electable(candidate, &survivors)) {
+    if survivors.iter().any(|candidate| can_win_raft_election_among_survivors(candidate, &survivors)) {
         return Assessment::HasQuorum;
     }
 
@@ -32,13 +32,13 @@ pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> 
     // the same replica.
     let with_data = survivors.into_iter().filter(|log| log.last.index > 0);
     with_data
-        .max_by_key(|log| (log_position(log), log.replica))
+        .max_by_key(|log| (last_raft_log_term_and_index(log), log.replica))
         .map_or(Assessment::NoSurvivor, Assessment::RecoverFrom)
 }
 
-fn is_electable(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
+fn can_win_raft_election_among_survivors(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
     let grants_vote = |id: u64| {
-        survivors.iter().any(|log| log.replica == id && log_position(log) <= log_position(candidate))
+        survivors.iter().any(|log| log.replica == id && last_raft_log_term_and_index(log) <= last_raft_log_term_and_index(candidate))
     };
     let mut voter_sets = candidate.membership.get_joint_config().iter();
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer};
 
-    fn test_replica_log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
+    fn build_test_raft_log_summary(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
         let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Peer { node: id })).collect();
         let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
         let membership = Membership::new(voters, nodes).unwrap();
@@ -77,19 +77,19 @@ mod tests {
 
         assert_eq!(
             assess_group_for_recovery(
-                &[test_replica_log(1, 1, 9, three), test_replica_log(2, 1, 5, three)],
+                &[build_test_raft_log_summary(1, 1, 9, three), build_test_raft_log_summary(2, 1, 5, three)],
                 Subject::Meta
             ),
             Assessment::HasQuorum
         );
         assert_eq!(
-            assess_group_for_recovery(&[test_replica_log(4, 0, 0, three)], Subject::Meta),
+            assess_group_for_recovery(&[build_test_raft_log_summary(4, 0, 0, three)], Subject::Meta),
             Assessment::NoSurvivor
         );
         for (case, logs) in [
-            ("a learner is ahead", [test_replica_log(4, 1, 9, three), test_replica_log(1, 1, 5, three)]),
-            ("the term counts first", [test_replica_log(1, 2, 6, five), test_replica_log(2, 1, 9, five)]),
-            ("one of two quorums", [test_replica_log(1, 1, 9, joint), test_replica_log(4, 1, 8, joint)]),
+            ("a learner is ahead", [build_test_raft_log_summary(4, 1, 9, three), build_test_raft_log_summary(1, 1, 5, three)]),
+            ("the term counts first", [build_test_raft_log_summary(1, 2, 6, five), build_test_raft_log_summary(2, 1, 9, five)]),
+            ("one of two quorums", [build_test_raft_log_summary(1, 1, 9, joint), build_test_raft_log_summary(4, 1, 8, joint)]),
         ] {
             assert_eq!(
                 assess_group_for_recovery(&logs, Subject::Meta),

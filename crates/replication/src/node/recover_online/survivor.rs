@@ -32,11 +32,11 @@ pub(crate) async fn respond_to_quorum_recovery_request(
 ) -> Result<Response, Failure> {
     match request {
         RecoveryRequest::Logs { removed } => {
-            report_replica_logs(&membership.local, &removed).map(Response::Logs)
+            list_raft_log_states_for_recovery(&membership.local, &removed).map(Response::Logs)
         }
         RecoveryRequest::Promote(log) => {
-            // Make the replica the only voter in a separate task, so that a cancelled request
-            // cannot leave the replica stopped.
+            // Making the replica the only voter stops and restarts it. Do that in a separate task,
+            // so that a cancelled request cannot leave the replica stopped.
             let promotion = membership
                 .context
                 .raft
@@ -48,7 +48,7 @@ pub(crate) async fn respond_to_quorum_recovery_request(
     }
 }
 
-fn report_replica_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+fn list_raft_log_states_for_recovery(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
     let context = &local.context;
     let cluster = context.cluster_state()?;
     if removed.iter().any(|node| cluster.members.contains_key(node)) {
@@ -74,7 +74,7 @@ fn report_replica_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<Re
         let membership = match running {
             Ok(running) => running.membership(),
             Err(_) if last.is_none() => types::Membership::default(),
-            Err(_) => return Err(not_running_error(local, group, replica)),
+            Err(_) => return Err(replica_not_running_error(local, group, replica)),
         };
         logs.push(ReplicaLog {
             node: context.node,
@@ -87,7 +87,7 @@ fn report_replica_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<Re
     Ok(logs)
 }
 
-fn not_running_error(local: &LocalShards, group: Subject, replica: u64) -> Failure {
+fn replica_not_running_error(local: &LocalShards, group: Subject, replica: u64) -> Failure {
     if let Subject::Shard(shard) = group
         && let Some(ShardState::Failed(reason)) = local.shards.read().get(&shard)
     {
@@ -108,7 +108,7 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
         if let Subject::Shard(shard) = expected.group {
             local.set_shard_state(shard, ShardState::Starting);
         }
-        appended = append_sole_voter_entry(context, &expected).await;
+        appended = append_single_voter_membership_entry(context, &expected).await;
     };
 
     if let Err(error) = restart::restart_replica(&membership, &group, false, append).await {
@@ -126,7 +126,7 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
 
 /// Appends a membership entry that no leader has proposed. Raft uses the newest membership in the log, so the replica then elects
 /// itself and commits all that it has. A crash leaves either the old membership or the new one.
-async fn append_sole_voter_entry(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
+async fn append_single_voter_membership_entry(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
     let replica = expected.replica;
     let failed = |reason: &dyn std::fmt::Display| {
         ReplicationError::raft_group_error(format!("replica {replica}"), reason)

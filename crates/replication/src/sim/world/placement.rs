@@ -61,7 +61,7 @@ impl World {
         cluster.members.keys().map(used).max().unwrap_or(0)
     }
 
-    fn set_disk_size_or_retention_size(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
+    fn limit_storage_by_disk_or_retention_size(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
         if by_disk {
             self.nodes.iter().for_each(|node| node.set_disk_size(bytes));
             return Ok(());
@@ -77,7 +77,7 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
         let mut world = World::new(RunOptions::in_three_zones(9, 6), dir.path());
         world.bootstrap_cluster_with_flushed_samples()?;
         let limit = world.fullest_node_bytes() * 5 / 4;
-        world.set_disk_size_or_retention_size(by_disk, limit)?;
+        world.limit_storage_by_disk_or_retention_size(by_disk, limit)?;
 
         let zone = [2, 5, 8];
         zone.into_iter()
@@ -96,7 +96,7 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
         }
         assert!(world.has_cluster_status_message(0, "waiting for space"));
 
-        world.set_disk_size_or_retention_size(by_disk, LARGE_DISK)?;
+        world.limit_storage_by_disk_or_retention_size(by_disk, LARGE_DISK)?;
         world.wait_until("repair ends", |world| {
             world.has_cluster_status_message(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
                 && !world.has_cluster_status_message(0, "waiting for space")
@@ -112,7 +112,7 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
 }
 
 #[test]
-fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
+fn draining_a_node_keeps_every_shard_in_three_zones() -> CheckResult {
     let dir = create_scratch_dir();
     let mut world = World::new(RunOptions::in_three_zones(6, 8), dir.path());
     world.bootstrap_cluster_with_flushed_samples()?;
@@ -133,7 +133,7 @@ fn cluster_at_size_limit_rejects_replacement_node_with_smaller_disk() -> CheckRe
     let mut world = World::new(RunOptions::in_three_zones(3, 2), dir.path());
     world.bootstrap_cluster_with_flushed_samples()?;
     let used = world.fullest_node_bytes();
-    world.set_disk_size_or_retention_size(true, used * 10)?;
+    world.limit_storage_by_disk_or_retention_size(true, used * 10)?;
     world.change_cluster_setting("retention-size", "10%")?;
 
     world.nodes[2].kill_or_cut_power(&world.net, ShutdownKind::PowerCut);
@@ -157,8 +157,8 @@ fn replacement_node_waits_while_its_shards_exceed_the_size_limit() -> CheckResul
     let mut world = World::new(RunOptions::in_three_zones(6, 2), dir.path());
     world.bootstrap_cluster_with_flushed_samples()?;
 
-    // Drain node 5, so that node 2 has both shards while the nodes of the other zones have one
-    // each.
+    // Drain node 5, so that node 2, in the same zone, holds replicas of both shards, while each
+    // node in the other zones holds one.
     let drained = world.nodes[5].node_id().expect("the node runs");
     world.toggle_node_drain(0, 5);
     world

@@ -70,7 +70,8 @@ fn recovery_succeeds_after_losing_any_two_of_six_nodes() -> CheckResult {
 
 #[test]
 fn recovery_restores_a_meta_group_that_lost_its_quorum() -> CheckResult {
-    // With two of six nodes drained, only three vote in the meta group.
+    // When two of the six nodes are drained, the meta group has only three voters, so losing two of
+    // them loses its quorum.
     for (nodes, drained) in [(3, &[][..]), (6, &[3, 4])] {
         let dir = create_scratch_dir();
         let mut world = World::new(RunOptions::in_three_zones(nodes, 2), dir.path());

@@ -51,7 +51,7 @@ impl World {
     /// Makes one replica, the leader or a follower, apply an entry that no other replica has. Fails
     /// unless it is quarantined and then equals the others again, even though its node loses power
     /// in between.
-    pub(crate) fn diverge_one_replica(&mut self, victim_is_leader: bool) -> CheckResult {
+    pub(crate) fn check_diverged_replica_is_rebuilt(&mut self, victim_is_leader: bool) -> CheckResult {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
 
@@ -67,9 +67,9 @@ impl World {
         });
         let (victim_index, handle) = victim.ok_or("no replica has the requested role")?;
 
-        // At one log index the victim applies a different retention cutoff than the other replicas,
-        // so that later entries are valid for both states. The leader builds its entry before the
-        // victim diverges.
+        // Make the chosen replica diverge by applying a different retention cutoff than the others
+        // at one log index. Later entries remain valid for both states. The leader builds the
+        // correct entry first, before any replica has diverged.
         let leader = self.nodes.iter().find_map(|node| {
             let led = node.running_node_components()?.local.ready_shards().into_iter();
             led.filter_map(|(_, led)| Some((node.index, led.group.leader_term()?, led))).next()
@@ -134,7 +134,7 @@ impl World {
     /// Restores a node's disk to a state from before writes that it acknowledged together with a
     /// second node, the witness, while the third was down. Then the witness stops and the third
     /// node returns. Fails if any acknowledged write is missing, then or later.
-    pub(crate) fn restore_stale_disk_while_witness_is_down(&mut self, trusts_disk: bool) -> CheckResult {
+    pub(crate) fn check_restoring_stale_disk_loses_no_writes(&mut self, trusts_disk: bool) -> CheckResult {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
 

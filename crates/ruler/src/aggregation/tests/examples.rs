@@ -5,14 +5,14 @@ use AggregationOutput::{Increase, Max, Total};
 
 const DAY_MINUTES: i64 = DAY / MINUTE;
 
-fn edited_aggregation(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc<Aggregation> {
+fn clone_aggregation_with_edit(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc<Aggregation> {
     let mut spec = spec.clone();
     change(&mut spec);
     Arc::new(spec)
 }
 
 #[tokio::test]
-async fn all_outputs_are_computed_for_floats_and_histograms() {
+async fn all_aggregation_outputs_are_computed_for_floats_and_histograms() {
     for value in [Float, histogram_with_count] {
         let mut world = Harness::default();
         // Pod `a` has samples from before the aggregation existed, and pod `b` is new.
@@ -25,9 +25,9 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
             ("b", 40, 15.0),
         ];
         for (name, second, number) in samples {
-            world.insert_sample(&pod_labels(name), START + second * 1000, value(number));
+            world.insert_sample(&test_series_labels_with_pod(name), START + second * 1000, value(number));
         }
-        world.insert_sample(&pod_labels("c"), START + 1000, value(f64::NAN));
+        world.insert_sample(&test_series_labels_with_pod("c"), START + 1000, value(f64::NAN));
 
         let outputs = AggregationOutput::ALL.map(|(output, _)| output);
         world.evaluate_aggregation_each_minute(&aggregation_dropping_pod_label(&["m"], &outputs), 1..2).await;
@@ -48,8 +48,8 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
 }
 
 #[tokio::test]
-async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
-    let new = pod_labels("a").with_label("instance", "i").with_label("zone", "eu");
+async fn aggregation_counts_a_first_sample_as_increase_only_if_the_counter_is_new() {
+    let new = test_series_labels_with_pod("a").with_label("instance", "i").with_label("zone", "eu");
     let replica = new.with_label("replica", "0");
     let renamed = new.with_label("zone", "old");
     let other_id = new.with_label("zone", "third");
@@ -59,12 +59,13 @@ async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
         (vec![], 0, 5e4, 1e5, 1e5, 0),
         (vec![&replica], 3, 900.0, 901.0, 21.0, 0),
         (vec![&renamed], 3, 900.0, 901.0, 21.0, 0),
-        // An old series does not count as renamed if its sender pushed irregularly, or if the
-        // differing label has three values.
+        // The aggregation does not treat the new counter as a renamed continuation of an ended
+        // series if that series was written irregularly, or if the label that differs has three
+        // values.
         (vec![&replica], 1, 900.0, 901.0, 901.0, 0),
         (vec![&renamed, &other_id], 3, 900.0, 901.0, 901.0, 0),
     ] {
-        let spec = edited_aggregation(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
+        let spec = clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
             spec.by = Some(Vec::new())
         });
         let mut world = Harness::default();
@@ -86,34 +87,34 @@ async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
 }
 
 #[tokio::test]
-async fn a_counter_that_continues_after_its_deletion_is_not_new() {
+async fn aggregation_does_not_treat_a_counter_that_continues_after_its_deletion_as_new() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -99..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -99..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.store.0.get_mut().series.remove(&pod_labels("a"));
+    world.store.0.get_mut().series.remove(&test_series_labels_with_pod("a"));
     world.evaluate_aggregation_each_minute(&spec, 1..2).await;
 
-    world.insert_sample(&pod_labels("a"), START + 90_000, Float(100.0));
-    world.write_counter_samples(&pod_labels("a"), 3..5);
-    world.write_counter_samples(&pod_labels("new"), 3..4);
+    world.insert_sample(&test_series_labels_with_pod("a"), START + 90_000, Float(100.0));
+    world.write_counter_samples(&test_series_labels_with_pod("a"), 3..5);
+    world.write_counter_samples(&test_series_labels_with_pod("new"), 3..4);
     world.evaluate_aggregation_each_minute(&spec, 2..5).await;
     assert_eq!(world.last_value_of_total_output(), 103.0);
 }
 
 #[tokio::test]
-async fn switching_inputs_never_lowers_the_total_and_retains_the_new_inputs() {
+async fn switching_aggregation_inputs_never_lowers_the_total_and_protects_the_new_inputs_from_expiry() {
     for is_edit in [true, false] {
         let blue = aggregation_dropping_pod_label(&["m{pod='blue'}"], &[Total]);
         let mut world = Harness::default();
-        world.write_counter_samples(&pod_labels("blue"), -3 * DAY_MINUTES + 1..1);
-        world.write_counter_samples(&pod_labels("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
-        world.insert_sample(&pod_labels("green"), START - 5000, Float(9.0));
-        world.insert_sample(&pod_labels("green"), START - 2 * DAY + 30_000, Float(50.0));
+        world.write_counter_samples(&test_series_labels_with_pod("blue"), -3 * DAY_MINUTES + 1..1);
+        world.write_counter_samples(&test_series_labels_with_pod("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
+        world.insert_sample(&test_series_labels_with_pod("green"), START - 5000, Float(9.0));
+        world.insert_sample(&test_series_labels_with_pod("green"), START - 2 * DAY + 30_000, Float(50.0));
         world.evaluate_aggregation_each_minute(&blue, 0..5).await;
 
         let green =
-            edited_aggregation(&aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]), |spec| {
+            clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]), |spec| {
                 spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash()))
             });
         world.evaluate_aggregation_each_minute(&green, 5..10).await;
@@ -126,12 +127,12 @@ async fn switching_inputs_never_lowers_the_total_and_retains_the_new_inputs() {
 }
 
 #[tokio::test]
-async fn large_first_counter_value_counts_in_the_interval_of_the_second_sample() {
+async fn aggregation_counts_a_large_first_counter_value_in_the_interval_of_the_second_sample() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Increase]);
     let mut world = Harness::default();
-    world.insert_sample(&pod_labels("a"), START - 1000, Float(5e4));
+    world.insert_sample(&test_series_labels_with_pod("a"), START - 1000, Float(5e4));
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.insert_sample(&pod_labels("a"), START + 14_000, Float(1e5));
+    world.insert_sample(&test_series_labels_with_pod("a"), START + 14_000, Float(1e5));
     world.evaluate_aggregation_each_minute(&spec, 1..2).await;
     assert_eq!(world.aggregation_output_values("increase"), [0.0, 1e5]);
 }
@@ -140,7 +141,7 @@ async fn large_first_counter_value_counts_in_the_interval_of_the_second_sample()
 async fn aggregation_inputs_expire_only_after_their_outputs_are_stored() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -5 * DAY_MINUTES..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -5 * DAY_MINUTES..1);
     world.store.0.get_mut().rejects_writes = true;
     world.evaluate_aggregation_at_minute(&spec, 0).await;
     assert_eq!(world.error.as_deref(), Some("over the limit"));
@@ -158,13 +159,13 @@ async fn aggregation_inputs_expire_only_after_their_outputs_are_stored() {
 }
 
 #[tokio::test]
-async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised() {
+async fn samples_too_late_for_aggregation_are_counted_and_kept_until_the_lateness_limit_is_raised() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -DAY_MINUTES..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -DAY_MINUTES..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.write_counter_samples(&pod_labels("late"), -300..-290);
-    world.write_counter_samples(&pod_labels("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
+    world.write_counter_samples(&test_series_labels_with_pod("late"), -300..-290);
+    world.write_counter_samples(&test_series_labels_with_pod("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
     world.evaluate_aggregation_each_minute(&spec, 1..10).await;
     assert_eq!(
         (
@@ -175,7 +176,7 @@ async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised()
         (1441.0, 15, 3)
     );
 
-    let spec = edited_aggregation(&spec, |spec| spec.settle = 4 * DAY);
+    let spec = clone_aggregation_with_edit(&spec, |spec| spec.settle = 4 * DAY);
     world.evaluate_aggregation_each_minute(&spec, 10..12).await;
     assert_eq!(
         (
@@ -188,13 +189,13 @@ async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised()
 }
 
 #[tokio::test]
-async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
+async fn backlog_is_aggregated_after_an_outage_longer_than_the_lateness_limit() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), 0..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), 0..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     world.evaluate_aggregation_each_minute(&spec, 300..320).await;
-    world.write_counter_samples(&pod_labels("a"), 1..321);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), 1..321);
     world.evaluate_aggregation_each_minute(&spec, 320..321).await;
     assert_eq!(
         (
@@ -207,15 +208,15 @@ async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
 }
 
 #[tokio::test]
-async fn deleting_inputs_does_not_change_their_outputs() {
+async fn deleting_aggregation_inputs_does_not_change_their_outputs() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -99..1);
-    world.write_counter_samples(&pod_labels("b"), -99..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -99..1);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), -99..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.store.0.get_mut().series.remove(&pod_labels("b"));
+    world.store.0.get_mut().series.remove(&test_series_labels_with_pod("b"));
     for minute in 1..4 {
-        world.write_counter_samples(&pod_labels("a"), minute..minute + 1);
+        world.write_counter_samples(&test_series_labels_with_pod("a"), minute..minute + 1);
         world.evaluate_aggregation_each_minute(&spec, minute..minute + 1).await;
     }
     assert_eq!(world.last_value_of_total_output(), 203.0);
@@ -226,13 +227,13 @@ async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
     let wide = aggregation_dropping_pod_label(&["m"], &[Total]);
     let narrow = aggregation_dropping_pod_label(&["m{pod='a'}"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -999..-9);
-    world.write_counter_samples(&pod_labels("b"), -999..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -999..-9);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), -999..1);
     world.evaluate_aggregation_each_minute(&wide, 0..1).await;
     assert_eq!(world.last_value_of_total_output(), 1990.0);
 
-    world.write_counter_samples(&pod_labels("a"), -9..6);
-    world.write_counter_samples(&pod_labels("b"), 1..6);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -9..6);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), 1..6);
     world.evaluate_aggregation_each_minute(&narrow, 1..6).await;
     assert_eq!(
         (
@@ -244,7 +245,7 @@ async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
     );
 }
 
-fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
+fn build_test_relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
     let mut config = relabel::RelabelConfig { action, regex: regex.into(), ..Default::default() };
     config.source_labels = vec![source.into()];
     if action == relabel::Action::Replace {
@@ -254,15 +255,15 @@ fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRu
 }
 
 #[tokio::test]
-async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
+async fn aggregation_of_late_samples_uses_the_relabeling_that_applied_at_their_timestamp() {
     let plain = aggregation_dropping_pod_label(&["m"], &[Total, Increase]);
-    let dropping = edited_aggregation(&plain, |spec| {
-        spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
+    let dropping = clone_aggregation_with_edit(&plain, |spec| {
+        spec.input_relabeling = vec![build_test_relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
 
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -999..-99);
-    world.write_counter_samples(&pod_labels("b"), -999..-9);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -999..-99);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), -999..-9);
     world.evaluate_aggregation_each_minute(&plain, 0..1).await;
     world.evaluate_aggregation_each_minute(&dropping, 1..6).await;
     // The relabeling edit is reverted, and then the senders of both pods deliver their late
@@ -270,8 +271,8 @@ async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
     world.evaluate_aggregation_each_minute(&plain, 6..9).await;
     assert_eq!(world.last_value_of_total_output(), 1890.0);
 
-    world.write_counter_samples(&pod_labels("a"), -99..12);
-    world.write_counter_samples(&pod_labels("b"), -9..12);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -99..12);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), -9..12);
     world.evaluate_aggregation_each_minute(&plain, 9..12).await;
     assert_eq!((world.last_value_of_total_output(), world.late_samples), (1011.0 + 1006.0, 0));
     let increases = world.aggregation_output_values("increase");
@@ -280,21 +281,21 @@ async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
 }
 
 #[tokio::test]
-async fn late_samples_update_the_output_series_from_before_a_relabeling_edit() {
+async fn late_samples_update_the_aggregation_output_series_from_before_a_relabeling_edit() {
     let plain = aggregation_dropping_pod_label(&["m"], &[Total]);
-    let renaming = edited_aggregation(&plain, |spec| {
-        spec.output_relabeling = vec![relabel_rule(relabel::Action::Replace, "team", "")]
+    let renaming = clone_aggregation_with_edit(&plain, |spec| {
+        spec.output_relabeling = vec![build_test_relabel_rule(relabel::Action::Replace, "team", "")]
     });
 
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -999..-59);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -999..-59);
     world.evaluate_aggregation_each_minute(&plain, 0..1).await;
     world.evaluate_aggregation_each_minute(&renaming, 1..4).await;
 
-    world.write_counter_samples(&pod_labels("a"), -59..6);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -59..6);
     world.evaluate_aggregation_each_minute(&renaming, 4..6).await;
 
-    let renamed = world.series_values(
+    let renamed = world.stored_non_stale_samples_of_series(
         &Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total").with_label("team", "new"),
     );
     assert_eq!(
@@ -305,14 +306,14 @@ async fn late_samples_update_the_output_series_from_before_a_relabeling_edit() {
 }
 
 #[tokio::test]
-async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
+async fn aggregation_inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
     let plain = aggregation_dropping_pod_label(&["m"], &[Total]);
-    let dropping = edited_aggregation(&plain, |spec| {
-        spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
+    let dropping = clone_aggregation_with_edit(&plain, |spec| {
+        spec.input_relabeling = vec![build_test_relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), -2 * DAY_MINUTES + 1..1);
-    world.write_counter_samples(&pod_labels("b"), -2 * DAY_MINUTES + 1..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -2 * DAY_MINUTES + 1..1);
+    world.write_counter_samples(&test_series_labels_with_pod("b"), -2 * DAY_MINUTES + 1..1);
     world.evaluate_aggregation_each_minute(&dropping, 0..1).await;
     world.evaluate_aggregation_each_minute(&plain, 1..4).await;
     assert_eq!(
@@ -322,18 +323,18 @@ async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
 }
 
 #[tokio::test]
-async fn inputs_added_by_an_edit_are_retained_if_past_outputs_omit_them() {
+async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_them() {
     let narrow = aggregation_dropping_pod_label(&["m{pod='a'}"], &[Total]);
     let mut world = Harness::default();
-    let other = pod_labels("a").with_label(METRIC_NAME, "n");
-    for labels in [pod_labels("a"), pod_labels("b"), other] {
+    let other = test_series_labels_with_pod("a").with_label(METRIC_NAME, "n");
+    for labels in [test_series_labels_with_pod("a"), test_series_labels_with_pod("b"), other] {
         world.write_counter_samples(&labels, -2 * DAY_MINUTES + 1..1);
     }
     world.evaluate_aggregation_each_minute(&narrow, 0..1).await;
 
     let more_metrics = aggregation_dropping_pod_label(&["m{pod='a'}", "n"], &[Total]);
     world.evaluate_aggregation_each_minute(&more_metrics, 1..4).await;
-    let added = world.series_values(&Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"));
+    let added = world.stored_non_stale_samples_of_series(&Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"));
     assert_eq!(
         (
             world.last_value_of_total_output(),
@@ -357,7 +358,7 @@ async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
     let mut world = Harness::default();
     let output =
         |suffix: &str| Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"));
-    world.write_counter_samples(&pod_labels("a"), -29..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -29..1);
     for minute in -30..0 {
         world.insert_sample(&output(""), START + minute * MINUTE, Float(5028.0 + minute as f64));
     }
@@ -377,15 +378,15 @@ async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
 async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
     let first = aggregation_dropping_pod_label(&["m"], &[Total]);
     let second =
-        edited_aggregation(&aggregation_dropping_pod_label(&["m:1m_without_pod_total"], &[Max]), |spec| {
+        clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m:1m_without_pod_total"], &[Max]), |spec| {
             spec.without.clear()
         });
     let mut world = Harness::default();
     let mut other_cache = AggregationCache::default();
-    world.write_counter_samples(&pod_labels("a"), -9..1);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), -9..1);
 
     for minute in 0..3 {
-        world.write_counter_samples(&pod_labels("b"), minute - 9..minute - 8);
+        world.write_counter_samples(&test_series_labels_with_pod("b"), minute - 9..minute - 8);
         world.evaluate_aggregation_each_minute(&first, minute..minute + 1).await;
         std::mem::swap(&mut world.cache, &mut other_cache);
         world.evaluate_aggregation_each_minute(&second, minute..minute + 1).await;
@@ -393,7 +394,7 @@ async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
     }
 
     let maxima =
-        world.series_values(&Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total:1m_max"));
+        world.stored_non_stale_samples_of_series(&Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total:1m_max"));
     assert_eq!(
         Vec::from_iter(maxima.into_iter().map(|(_, value)| value)),
         world.aggregation_output_values("total")
@@ -401,10 +402,10 @@ async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
 }
 
 #[tokio::test]
-async fn output_with_another_writer_is_an_error_and_its_inputs_are_retained() {
+async fn aggregation_fails_and_retains_its_inputs_if_its_output_series_has_another_writer() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter_samples(&pod_labels("a"), 0..2);
+    world.write_counter_samples(&test_series_labels_with_pod("a"), 0..2);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
 
     world.insert_sample(
@@ -428,7 +429,7 @@ async fn output_with_another_writer_is_an_error_and_its_inputs_are_retained() {
 }
 
 #[test]
-fn by_keeps_the_buckets_of_classic_histograms() {
+fn aggregation_by_labels_keeps_the_le_label_of_classic_histograms() {
     let spec =
         Aggregation { by: Some(vec!["job".into()]), interval_text: "60s".into(), ..Aggregation::default() };
     let kept =
@@ -440,8 +441,8 @@ fn by_keeps_the_buckets_of_classic_histograms() {
 }
 
 #[test]
-fn a_rule_that_reads_expired_inputs_gets_a_warning() {
-    let aggregation = edited_aggregation(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
+fn rule_that_reads_expired_aggregation_inputs_gets_a_warning() {
+    let aggregation = clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
         (spec.name, spec.keep_input_for) = ("entry".into(), DAY)
     });
 

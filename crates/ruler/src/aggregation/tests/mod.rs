@@ -29,7 +29,7 @@ struct Contents {
     keys: BTreeMap<String, Vec<u8>>,
     /// The number of write steps that succeed before the node crashes.
     steps_before_crash: Option<u64>,
-    /// Whether a limit rejects all outputs.
+    /// Whether the mock store rejects all written output samples, as if a limit were exceeded.
     rejects_writes: bool,
     reads: u64,
 }
@@ -166,7 +166,7 @@ struct Harness {
     error: Option<String>,
 }
 
-fn pod_labels(name: &str) -> Labels {
+fn test_series_labels_with_pod(name: &str) -> Labels {
     Labels::empty().with_label(METRIC_NAME, "m").with_label("pod", name)
 }
 
@@ -178,7 +178,7 @@ impl Harness {
     /// Writes a counter sample in each of `minutes`. The counter rises by 1 per minute, and starts
     /// at 1 if it is new.
     fn write_counter_samples(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
-        let before = self.series_values(labels).last().map_or(0.0, |(_, value)| *value);
+        let before = self.stored_non_stale_samples_of_series(labels).last().map_or(0.0, |(_, value)| *value);
         for (count, minute) in (1..).zip(minutes) {
             self.insert_sample(labels, START + minute * MINUTE - 10_000, Float(before + f64::from(count)));
         }
@@ -229,7 +229,7 @@ impl Harness {
 
     /// Returns the samples of a series without staleness markers. Histograms are represented by
     /// their counts.
-    fn series_values(&self, labels: &Labels) -> Vec<(i64, f64)> {
+    fn stored_non_stale_samples_of_series(&self, labels: &Labels) -> Vec<(i64, f64)> {
         let contents = self.store.0.lock();
         let samples =
             contents.series.get(labels).into_iter().flatten().filter(|(_, value)| !value.is_stale_marker());
@@ -238,7 +238,7 @@ impl Harness {
 
     fn aggregation_output_values(&self, name: &str) -> Vec<f64> {
         let labels = Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_{name}"));
-        self.series_values(&labels).into_iter().map(|(_, value)| value).collect()
+        self.stored_non_stale_samples_of_series(&labels).into_iter().map(|(_, value)| value).collect()
     }
 
     /// Returns the last value of the `total` output, and asserts that it never decreased.
@@ -248,9 +248,9 @@ impl Harness {
         values.last().copied().unwrap_or(-1.0)
     }
 
-    /// Returns how many days of input samples before yesterday the aggregation's published
-    /// watermark protects from deletion by retention. Yesterday's inputs are always kept, because
-    /// they are within the staleness interval.
+    /// Returns for how many days before yesterday retention must keep the input samples, because
+    /// the aggregation has not marked them as processed. Yesterday's inputs are always kept,
+    /// because they are within the staleness interval.
     fn input_days_protected_from_expiry(&self, spec: &Aggregation) -> i64 {
         let bytes =
             self.store.get(&spec.input_expiry_watermark_key(&TenantId::anonymous())).unwrap().unwrap();

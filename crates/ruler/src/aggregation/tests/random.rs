@@ -5,8 +5,8 @@ use super::*;
 use AggregationOutput as Output;
 
 const GROUPS: [&str; 3] = ["a", "b", "c"];
-/// The range of minutes, relative to the first evaluation, in which input samples are taken.
-/// Negative minutes are backfilled.
+/// The time range of the generated input samples, in minutes from the first evaluation of the
+/// stream aggregation. Negative minutes are backfilled.
 const MINUTES: std::ops::Range<i64> = -300..120;
 
 struct Random(u64);
@@ -24,8 +24,8 @@ struct Input {
     samples: Vec<(i64, f64, i64)>,
 }
 
-fn random_input_series(random: &mut Random, number: usize) -> Input {
-    let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.random_below(3) as usize]);
+fn random_aggregation_input_series(random: &mut Random, number: usize) -> Input {
+    let labels = test_series_labels_with_pod(&number.to_string()).with_label("job", GROUPS[random.random_below(3) as usize]);
     let mut time =
         START + MINUTES.start * MINUTE + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
     let step = [15_000, 40_000, 130_000][random.random_below(3) as usize];
@@ -56,7 +56,7 @@ fn random_input_series(random: &mut Random, number: usize) -> Input {
 
 /// Computes the value of the aggregation `output` at the end of an interval directly from its
 /// definition.
-fn naive_aggregation_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
+fn compute_reference_aggregation_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
     let is_inside = |time: i64| end - MINUTE < time && time <= end;
     let mut samples = Vec::new();
     let mut rates = Vec::new();
@@ -118,7 +118,7 @@ fn naive_aggregation_value(output: Output, series: &[&Input], end: i64) -> Optio
     }
 }
 
-fn compare_aggregation_with_naive_value(
+fn compare_stream_aggregation_with_reference_values(
     world: &Harness,
     inputs: &[Input],
     output: Output,
@@ -130,7 +130,7 @@ fn compare_aggregation_with_naive_value(
         .with_label(METRIC_NAME, &format!("m:1m_without_pod_{}", output.name()))
         .with_label("job", job);
     let labels = if output == Output::Quantiles { labels.with_label("quantile", "0.5") } else { labels };
-    let stored: BTreeMap<i64, f64> = world.series_values(&labels).into_iter().collect();
+    let stored: BTreeMap<i64, f64> = world.stored_non_stale_samples_of_series(&labels).into_iter().collect();
 
     for end in (MINUTES.start..=last_minute).map(|minute| START + minute * MINUTE) {
         let is_recent = |(time, value, _): &(i64, f64, i64)| {
@@ -139,7 +139,7 @@ fn compare_aggregation_with_naive_value(
         let is_required =
             !output.is_running_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
         let actual = stored.get(&end).copied();
-        let expected = naive_aggregation_value(output, &series, end);
+        let expected = compute_reference_aggregation_value(output, &series, end);
         let is_correct = match (actual, expected) {
             (Some(actual), Some(expected)) => (actual - expected).abs() < 1e-9,
             (None, Some(_)) => !is_required,
@@ -162,12 +162,13 @@ async fn aggregated_series_equal_a_naive_computation() {
     let mut rejections = 0;
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let inputs: Vec<Input> = (0..30).map(|number| random_input_series(&mut random, number)).collect();
+        let inputs: Vec<Input> = (0..30).map(|number| random_aggregation_input_series(&mut random, number)).collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
         outputs.retain(|output| !(has_histograms && output.requires_float_samples()));
-        // A simulated edit switches between these two aggregations. The second overlaps the first,
-        // and its regex would also match the output series.
+        // A simulated configuration change switches between these two stream aggregations. The
+        // selectors of the second overlap those of the first, and its regex would also match the
+        // output series.
         let specs = [
             aggregation_dropping_pod_label(&["m"], &outputs),
             aggregation_dropping_pod_label(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
@@ -219,7 +220,7 @@ async fn aggregated_series_equal_a_naive_computation() {
 
         assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
         for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared += compare_aggregation_with_naive_value(&world, &inputs, output, job, last_minute)
+            compared += compare_stream_aggregation_with_reference_values(&world, &inputs, output, job, last_minute)
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }

@@ -1,4 +1,5 @@
-//! Invariants on the notifications that the receiver must and must not get.
+//! Checks, for the simulation of global alerts, which notifications the receiver must and must not
+//! get.
 
 use std::collections::BTreeMap;
 
@@ -17,20 +18,20 @@ pub(super) struct ScenarioCounts {
     pages_due: u32,
     pages_by_standby: u32,
     resolutions: u32,
-    /// The number of ongoing incidents in a region that was partitioned, slow, stopped, or lagging
-    /// after its recovery, in this order.
+    /// How often a simulated incident was ongoing in a region that was (in this order) partitioned,
+    /// slow, stopped, or lagging after its recovery.
     hidden_incidents: [u32; 4],
 }
 
 impl ScenarioCounts {
-    pub(super) fn covers_all_scenarios(&self) -> bool {
+    pub(super) fn has_exercised_each_scenario_enough(&self) -> bool {
         self.pages_due > 20
             && self.pages_by_standby > 5
             && self.resolutions > 50
             && self.hidden_incidents.iter().all(|count| *count > 2)
     }
 
-    fn count_incidents_hidden_by_faults(&mut self, world: &World) {
+    fn count_incidents_in_regions_with_faults(&mut self, world: &World) {
         for (time, fault) in &world.faults {
             let (kind, region, at) = match *fault {
                 Fault::Link { to, timeout, .. } => (usize::from(timeout > 0), to, time.start),
@@ -46,19 +47,19 @@ impl ScenarioCounts {
     }
 }
 
-pub(super) fn check_notification_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
+pub(super) fn check_global_alert_notification_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
     let received = world.received.lock();
-    tally.count_incidents_hidden_by_faults(world);
+    tally.count_incidents_in_regions_with_faults(world);
     for (position, notification) in received.iter().enumerate() {
-        check_no_false_resolution(world, notification, &received[..position])?;
-        check_no_stale_notification(world, notification, &received[..position])?;
+        check_no_active_alert_was_resolved(world, notification, &received[..position])?;
+        check_no_notification_for_long_ended_incident(world, notification, &received[..position])?;
         tally.pages_by_standby +=
             u32::from(notification.sender == 1 && notification.reason == NotifyReason::First);
         tally.resolutions += u32::from(notification.reason == NotifyReason::AllResolved);
     }
 
     for (service, incident) in world.incidents.iter().enumerate() {
-        let Some(deadline) = notification_deadline(world, incident) else { continue };
+        let Some(deadline) = incident_notification_deadline(world, incident) else { continue };
         tally.pages_due += 1;
         for name in ALERT_NAMES {
             if !received.iter().any(|sent| sent.at <= deadline && sent.has_firing_alert(name, service)) {
@@ -66,7 +67,7 @@ pub(super) fn check_notification_invariants(world: &World, tally: &mut ScenarioC
             }
         }
     }
-    check_only_ongoing_incident_still_fires(&received)
+    check_only_alerts_of_ongoing_incident_still_fire(&received)
 }
 
 impl ReceivedNotification {
@@ -77,12 +78,12 @@ impl ReceivedNotification {
 
 /// Returns the time by which an incident must have been notified, or `None` if no region could
 /// observe it for long enough.
-fn notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
+fn incident_notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
     let is_visible = |evaluator: usize, at: i64| {
-        let is_readable = |region| world.request_failure_delay(evaluator, region, at).is_none();
+        let is_readable = |region| world.delay_until_cross_region_request_fails(evaluator, region, at).is_none();
         incident.time.contains(&at)
             && world.is_region_up(evaluator, at)
-            && world.samples_delivered_until(incident.region, at) == at
+            && world.newest_delivered_sample_time_in_region(incident.region, at) == at
             && if world.is_partial { is_readable(incident.region) } else { (0..3).all(is_readable) }
     };
 
@@ -98,7 +99,7 @@ fn notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
 
 /// Checks that no active alert is resolved, and that no group is resolved while it has an active
 /// alert that the sender could have observed.
-fn check_no_false_resolution(
+fn check_no_active_alert_was_resolved(
     world: &World,
     notification: &ReceivedNotification,
     earlier: &[ReceivedNotification],
@@ -124,16 +125,16 @@ fn check_no_false_resolution(
     }
 }
 
-/// Checks that stale state never triggers a notification: one with firing alerts must include a
-/// recent incident, or an incident that was never notified.
-fn check_no_stale_notification(
+/// Checks that outdated alert state never triggers a notification: one with firing alerts must
+/// concern a simulated incident that is recent or was never notified.
+fn check_no_notification_for_long_ended_incident(
     world: &World,
     notification: &ReceivedNotification,
     earlier: &[ReceivedNotification],
 ) -> Result<(), String> {
     let is_justified = |(name, service, is_firing): &(String, usize, bool)| {
-        // The alert on the recorded series may fire longer, because queries find a recorded sample
-        // for the length of their lookback.
+        // The alert that queries a recording rule's output may fire longer, because queries keep
+        // finding the last recorded sample for the lookback delta.
         let lookback = if name == "Recorded" { 5 * MINUTE } else { 0 };
         let is_recent = notification.at < world.incidents[*service].time.end + TIME_TO_PAGE + lookback;
         *is_firing && (is_recent || !earlier.iter().any(|previous| previous.has_firing_alert(name, *service)))
@@ -148,9 +149,9 @@ fn check_no_stale_notification(
     Ok(())
 }
 
-/// Checks that, long after the last fault, only the groups of the never-ending incident are still
-/// firing.
-fn check_only_ongoing_incident_still_fires(received: &[ReceivedNotification]) -> Result<(), String> {
+/// Checks that, long after the last simulated fault, the only alert groups still firing are those
+/// of the one incident that never ends.
+fn check_only_alerts_of_ongoing_incident_still_fire(received: &[ReceivedNotification]) -> Result<(), String> {
     let last: BTreeMap<&str, &ReceivedNotification> =
         received.iter().map(|notification| (notification.group.as_str(), notification)).collect();
     let open: Vec<&ReceivedNotification> =

@@ -135,8 +135,8 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
 
         manager.replace_running_rule_groups(vec![group.clone()], TemplateEnvironment::default()).await;
         let mut tasks = JoinSet::new();
-        tasks.spawn(this().run_dispatcher());
-        tasks.spawn(this().poll_other_region(Arc::clone(&manager), group));
+        tasks.spawn(this().run_alert_dispatch_loop());
+        tasks.spawn(this().poll_other_region_alerting_state(Arc::clone(&manager), group));
         Self { manager, _tasks: tasks }
     }
 }
@@ -153,7 +153,7 @@ impl Region {
         &self.world.disks[self.index]
     }
 
-    async fn run_dispatcher(self: Arc<Self>) {
+    async fn run_alert_dispatch_loop(self: Arc<Self>) {
         let mut quorum = QuorumSpan::default();
         // Offsets each region's dispatcher loop, so that two regions never act in the same
         // millisecond.
@@ -171,7 +171,7 @@ impl Region {
         state.expire_alerts(&self.config, *quorum, now);
         state.set_standby_delay_and_region_status(&self.standby.lock());
 
-        for notification in state.flush_due_groups(&self.config, now) {
+        for notification in state.flush_due_alert_groups(&self.config, now) {
             let describe = |alert: &alert::Alert| {
                 let label = |name| alert.labels.get(name).unwrap();
                 (label("alertname").to_owned(), label("service").parse().unwrap(), !alert.is_resolved(now))
@@ -199,7 +199,7 @@ impl Region {
         }
     }
 
-    async fn poll_other_region(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
+    async fn poll_other_region_alerting_state(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
         let world = &self.world;
         let other = 1 - self.index;
         let names: BTreeSet<String> = group.rules.iter().map(|rule| rule.name.clone()).collect();
@@ -207,7 +207,7 @@ impl Region {
         loop {
             sleep_ms(2 * SECOND).await;
 
-            let failure = world.request_failure_delay(self.index, other, world.elapsed_ms());
+            let failure = world.delay_until_cross_region_request_fails(self.index, other, world.elapsed_ms());
             let peer = world.disks[other].running.lock().upgrade().filter(|_| failure.is_none());
             if let Some(peer) = &peer {
                 let shared =
@@ -218,7 +218,7 @@ impl Region {
             let peer = peer.map(|peer| (REGIONS[other], peer.standby.lock().is_catching_up));
             sleep_ms(failure.unwrap_or(0).min(5 * SECOND)).await;
 
-            let is_catching_up = !manager.has_evaluated_since(&group, self.peer.live_since).unwrap();
+            let is_catching_up = !manager.was_rule_group_evaluated_since(&group, self.peer.live_since).unwrap();
             let mut standby = self.standby.lock();
             *standby = standby.rank_among_polled_regions(
                 Some(REGIONS[self.index]),
@@ -234,7 +234,7 @@ impl Region {
         let world = &self.world;
         let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
         coverage.own_region = Some(REGIONS[self.index].to_owned());
-        coverage.past_outages = world.outages_seen_by_probes(self.index, self.peer.live_since - EPOCH);
+        coverage.past_outages = world.region_outages_seen_by_health_probes(self.index, self.peer.live_since - EPOCH);
 
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
@@ -243,7 +243,7 @@ impl Region {
         for region in
             (0..3).map(|offset| (self.index + offset) % 3).filter(|region| !names_region || is_named(region))
         {
-            match world.request_failure_delay(self.index, region, world.elapsed_ms()) {
+            match world.delay_until_cross_region_request_fails(self.index, region, world.elapsed_ms()) {
                 Some(timeout) => {
                     coverage.unavailable.insert(REGIONS[region].to_owned());
                     latency_ms = latency_ms.max(timeout);
@@ -254,9 +254,9 @@ impl Region {
         coverage.missing = coverage.unavailable.clone();
 
         let source = match (expr.contains("global:errors"), names_region) {
-            (true, _) => world.read_recorded_errors_metric(&readable, time, &mut coverage),
-            (false, true) => world.read_errors_metric(&readable, EPOCH, time, &mut coverage),
-            (false, false) => world.read_errors_metric(&readable, time - MINUTE, time, &mut coverage),
+            (true, _) => world.merged_errors_recording_rule_series(&readable, time, &mut coverage),
+            (false, true) => world.simulated_errors_series(&readable, EPOCH, time, &mut coverage),
+            (false, false) => world.simulated_errors_series(&readable, time - MINUTE, time, &mut coverage),
         };
         sleep_ms(latency_ms).await;
         (Ok(Promql.evaluate_instant(&source, expr, time, MINUTE).unwrap()), coverage)

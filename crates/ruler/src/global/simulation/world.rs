@@ -21,8 +21,8 @@ pub(super) const SECOND: i64 = 1000;
 pub(super) const MINUTE: i64 = 60 * SECOND;
 /// The wall-clock time at which the simulation starts, in ms.
 pub(super) const EPOCH: i64 = 1_700_000_040_000;
-/// All faults begin before this time. The rest of the simulation covers the longest wait for a
-/// backlog.
+/// All simulated faults begin before this time. The rest of the simulation is long enough for the
+/// longest wait for a recovered region's delayed samples.
 const LAST_FAULT: i64 = 30 * MINUTE;
 pub(super) const END: i64 = 75 * MINUTE;
 const SCRAPE_INTERVAL: i64 = 15 * SECOND;
@@ -57,7 +57,7 @@ pub(super) struct Incident {
 pub(super) enum Fault {
     /// Requests from region `from` to region `to` fail after `timeout` ms.
     Link { from: usize, to: usize, timeout: i64 },
-    /// The region is stopped. The sender of its samples resumes `backlog` ms after the region
+    /// The simulated region is down. Delivery of its samples resumes `backlog` ms after it
     /// recovers.
     Down { region: usize, backlog: i64 },
 }
@@ -67,7 +67,8 @@ pub(super) enum Fault {
 pub(super) struct ReceivedNotification {
     pub(super) at: i64,
     pub(super) sender: usize,
-    /// When the sender last read the other region's alerting state.
+    /// The time at which the region that sent the notification last read the other region's
+    /// alerting state.
     pub(super) polled_at: i64,
     pub(super) group: String,
     pub(super) reason: alert::NotifyReason,
@@ -80,7 +81,8 @@ pub(super) struct World {
     pub(super) is_partial: bool,
     /// Whether all services share a notification group.
     pub(super) shares_groups: bool,
-    /// Whether series exist only during incidents, so that most regions return no data.
+    /// Whether the simulated error series exist only during incidents, so that most regions return
+    /// no data.
     is_sparse: bool,
     pub(super) incidents: Vec<Incident>,
     pub(super) faults: Vec<(Range<i64>, Fault)>,
@@ -153,7 +155,7 @@ impl World {
 
     /// Returns after how many ms a request from `source` to `target` fails at time `at`, or `None`
     /// if it succeeds.
-    pub(super) fn request_failure_delay(&self, source: usize, target: usize, at: i64) -> Option<i64> {
+    pub(super) fn delay_until_cross_region_request_fails(&self, source: usize, target: usize, at: i64) -> Option<i64> {
         let timeouts = self.faults_active_at(at).filter_map(|fault| match *fault {
             Fault::Link { from, to, timeout } => ((from, to) == (source, target)).then_some(timeout),
             Fault::Down { region, .. } => (region == target).then_some(0),
@@ -163,7 +165,7 @@ impl World {
 
     /// Returns the last outage of each region that the probes of `source` have observed after
     /// `since`. The result is in wall-clock time.
-    pub(super) fn outages_seen_by_probes(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
+    pub(super) fn region_outages_seen_by_health_probes(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
         let outages = self.faults.iter().filter_map(|(time, fault)| {
             let target = match *fault {
                 Fault::Link { from, to, timeout: 0 } if from == source => to,
@@ -180,18 +182,19 @@ impl World {
 
     /// Returns the time up to which the sender of region `target` has delivered its samples at time
     /// `at`.
-    pub(super) fn samples_delivered_until(&self, target: usize, at: i64) -> i64 {
+    pub(super) fn newest_delivered_sample_time_in_region(&self, target: usize, at: i64) -> i64 {
         let interruptions = self.faults.iter().filter_map(|(time, fault)| match *fault {
             Fault::Down { region, backlog } if region == target => {
                 (time.start..time.end + backlog).contains(&at).then_some(time.start)
             }
             _ => None,
         });
-        interruptions.min().map_or(at, |start| self.samples_delivered_until(target, start - 1))
+        interruptions.min().map_or(at, |start| self.newest_delivered_sample_time_in_region(target, start - 1))
     }
 
-    /// Returns the series `errors` of `regions` from `after` until `time`, both in wall-clock time.
-    pub(super) fn read_errors_metric(
+    /// Returns the simulated samples of the metric `errors` in `regions` from `after` until `time`,
+    /// both in wall-clock time.
+    pub(super) fn simulated_errors_series(
         &self,
         regions: &[usize],
         after: i64,
@@ -208,7 +211,7 @@ impl World {
                     .with_label(REGION_LABEL, REGIONS[region])
                     .with_label("service", &service.to_string());
 
-                let until = self.samples_delivered_until(region, self.elapsed_ms()).min(time - EPOCH);
+                let until = self.newest_delivered_sample_time_in_region(region, self.elapsed_ms()).min(time - EPOCH);
                 for at in ((after - EPOCH) / SCRAPE_INTERVAL..=until / SCRAPE_INTERVAL)
                     .map(|scrape| scrape * SCRAPE_INTERVAL)
                 {
@@ -229,8 +232,9 @@ impl World {
         source
     }
 
-    /// Returns the series `global:errors` merged from `regions`. The first region wins a tie.
-    pub(super) fn read_recorded_errors_metric(
+    /// Returns the series that the recording rule `global:errors` wrote, merged from `regions`. On
+    /// equal timestamps, the first region's sample is kept.
+    pub(super) fn merged_errors_recording_rule_series(
         &self,
         regions: &[usize],
         time: i64,

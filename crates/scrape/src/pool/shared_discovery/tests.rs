@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use discovery::Discovery;
-use http_client::test_server::{Server, ok_response, text_response};
+use http_client::test_server::{Server, http_200_response, prometheus_text_format_response};
 use http_client::{HttpConfig, Secret};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
@@ -26,8 +26,8 @@ async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>)
         let group = |n| format!(r#"{{"targets": ["{host}"], "labels": {{"instance": "t{n}"}}}}"#);
         let groups: Vec<String> = (0..served_count.load(Ordering::SeqCst)).map(group).collect();
         match groups.len() {
-            0 => ok_response("text/plain", "no"),
-            _ => ok_response("application/json", format!("[{}]", groups.join(","))),
+            0 => http_200_response("text/plain", "no"),
+            _ => http_200_response("application/json", format!("[{}]", groups.join(","))),
         }
     })
     .await;
@@ -59,10 +59,10 @@ fn to_string_set(names: &[&str]) -> BTreeSet<String> {
 }
 
 fn discovered_target_count(node: &Manager) -> usize {
-    node.all_pools()["j"].state.lock().discovered.len()
+    node.scrape_pools_by_job()["j"].state.lock().discovered.len()
 }
 
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn poll_until_condition_holds(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     for _ in 0..1500 {
         if condition().await {
             return;
@@ -74,7 +74,7 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
 
 #[tokio::test]
 async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
-    let targets = Server::start(|_| text_response("a 1\n")).await;
+    let targets = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let (service, count) = start_discovery_service(&targets).await;
     let mut cluster =
         TestCluster::start_with_scrape_job(|job, _| configure_http_discovery(job, &service)).await;
@@ -82,7 +82,7 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node0"]));
 
     let nodes = cluster.nodes.clone();
-    wait_until("the second node receives all targets, the third only its own", async || {
+    poll_until_condition_holds("the second node receives all targets, the third only its own", async || {
         let active_count = nodes[2].active_targets().len();
         discovered_target_count(&nodes[1]) == TARGETS
             && discovered_target_count(&nodes[2]) == active_count
@@ -100,12 +100,12 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
     // Removed targets disappear on all nodes, and reappear when they are added again.
     count.store(TARGETS / 2, Ordering::SeqCst);
-    wait_until("half of the targets are removed", async || {
+    poll_until_condition_holds("half of the targets are removed", async || {
         nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
     count.store(TARGETS + DROPPED_TARGETS, Ordering::SeqCst);
-    wait_until("all targets are scraped again", async || {
+    poll_until_condition_holds("all targets are scraped again", async || {
         nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS
     })
     .await;
@@ -118,18 +118,18 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     take_nodes_that_queried_discovery(&service);
     cluster.state.set_peers(&NODES[1..]);
     cluster.wait_until_targets_scraped_by(&NODES[1..]).await;
-    wait_until("the next node queries the service", async || {
+    poll_until_condition_holds("the next node queries the service", async || {
         !take_nodes_that_queried_discovery(&service).is_empty()
     })
     .await;
 
     count.store(TARGETS / 2, Ordering::SeqCst);
-    wait_until("its discovery results are applied", async || {
+    poll_until_condition_holds("its discovery results are applied", async || {
         nodes[1..].iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
     take_nodes_that_queried_discovery(&service);
-    wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
+    poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty()).await;
     assert_eq!(take_nodes_that_queried_discovery(&service).difference(&to_string_set(&["node1"])).count(), 0);
 
     for node in &nodes {
@@ -139,9 +139,9 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
 #[tokio::test]
 async fn node_with_different_configuration_runs_its_own_discovery() {
-    let targets = Server::start(|_| text_response("a 1\n")).await;
+    let targets = Server::start(|_| prometheus_text_format_response("a 1\n")).await;
     let (service, _) = start_discovery_service(&targets).await;
-    let broken = Server::start_on_other_host(|_| ok_response("text/plain", "no")).await;
+    let broken = Server::start_on_other_host(|_| http_200_response("text/plain", "no")).await;
     let mut cluster = TestCluster::start_with_scrape_job(|job, index| {
         configure_http_discovery(job, &service);
         // The first node uses a broken discovery service.
@@ -156,7 +156,7 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     .await;
 
     let nodes = cluster.nodes.clone();
-    wait_until("the second node discovers the targets for the third, which is next in order", async || {
+    poll_until_condition_holds("the second node discovers the targets for the third, which is next in order", async || {
         discovered_target_count(&nodes[1]) == TARGETS
             && discovered_target_count(&nodes[2]) == TARGETS
             && discovered_target_count(&nodes[0]) == 0
@@ -166,13 +166,13 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
 
     // Once it has the same configuration as the others, the first node scrapes its share of the
     // targets.
-    let job = nodes[1].all_pools()["j"].job_config();
+    let job = nodes[1].scrape_pools_by_job()["j"].job_config();
     nodes[0].apply_config(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
     cluster.wait_until_targets_scraped_by(&NODES).await;
-    wait_until("only the first node runs discovery", async || {
+    poll_until_condition_holds("only the first node runs discovery", async || {
         take_nodes_that_queried_discovery(&service);
-        wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
-        nodes[1..].iter().all(|node| node.all_pools()["j"].state.lock().discovery_fingerprint.is_none())
+        poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty()).await;
+        nodes[1..].iter().all(|node| node.scrape_pools_by_job()["j"].state.lock().discovery_fingerprint.is_none())
     })
     .await;
 

@@ -40,7 +40,7 @@ impl Responder for ForwardedRequestResponder {
 
 /// Registers `handler` for the alerting requests that other nodes forward to this one.
 pub(super) fn register_forward_handler(coordinator: &Coordinator, handler: ForwardedRequestHandler) {
-    coordinator.register_handler(LEASE_NAME, Arc::new(ForwardedRequestResponder(handler)));
+    coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(ForwardedRequestResponder(handler)));
 }
 
 #[derive(Serialize)]
@@ -80,9 +80,9 @@ async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> R
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;
 
     let response = lease_holder
-        .send_to_lease_holder(api::encode_forwarded_request(&Method::POST, "/api/v2/alerts", &body))
+        .send_to_lease_holder(api::encode_forwarded_alertmanager_request(&Method::POST, "/api/v2/alerts", &body))
         .await?;
-    let (status, body) = api::decode_forwarded_response(&response)?;
+    let (status, body) = api::decode_forwarded_alertmanager_response(&response)?;
     check_forwarded_alerts_response(status, body)
 }
 

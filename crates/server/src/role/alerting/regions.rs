@@ -30,8 +30,8 @@ impl GlobalGroups {
         *self.groups.lock() = groups;
     }
 
-    /// Returns the names of the alerts whose rules are all up to date and have read all their
-    /// regions.
+    /// Returns the names of the global alerts for which the evaluation of every rule is up to date
+    /// and has included data from all required regions.
     fn fully_evaluated_alert_names(&self) -> BTreeSet<String> {
         let mut complete = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
@@ -42,7 +42,7 @@ impl GlobalGroups {
             let is_complete = self
                 .manager
                 .upgrade()
-                .is_some_and(|manager| manager.is_global_group_complete(group) == Ok(true));
+                .is_some_and(|manager| manager.has_global_rule_group_read_all_regions(group) == Ok(true));
             if is_complete { &mut complete } else { &mut incomplete }.extend(names);
         }
         &complete - &incomplete
@@ -53,7 +53,7 @@ impl GlobalGroups {
     fn are_all_rule_groups_evaluated_since(&self, since: i64) -> bool {
         let Some(manager) = self.manager.upgrade() else { return false };
         self.groups.lock().iter().all(|group| {
-            manager.has_evaluated_since(group, since).unwrap_or_else(|error| {
+            manager.was_rule_group_evaluated_since(group, since).unwrap_or_else(|error| {
                 tracing::warn!(group = %group.name, %error, "failed to read a global group's progress; this region stays on standby");
                 false
             })
@@ -70,7 +70,7 @@ struct PeerRegion {
 }
 
 impl PeerRegion {
-    async fn fetch_and_merge_state(&mut self, alerting: &Alerting, region: &Region) -> Result<()> {
+    async fn fetch_and_merge_alerting_state(&mut self, alerting: &Alerting, region: &Region) -> Result<()> {
         let path =
             format!("/api/v1/region/alerting?version={}", golang::query_escape(&self.last_response.version));
         let request = region.link.send_alertmanager_request(None, Method::GET, &path, Vec::new());
@@ -98,8 +98,8 @@ impl PeerRegion {
         Ok(())
     }
 
-    async fn poll_region_and_log_changes(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
-        let outcome = self.fetch_and_merge_state(alerting, &region).await;
+    async fn poll_alerting_state_and_log_failures(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
+        let outcome = self.fetch_and_merge_alerting_state(alerting, &region).await;
         match (std::mem::replace(&mut self.is_failing, outcome.is_err()), outcome) {
             (false, Err(error)) => {
                 tracing::warn!(region = region.name, %error, "failed to read the alerting state of a region; global alerts may be notified twice")
@@ -142,7 +142,7 @@ pub(super) async fn poll_regions_for_global_alert_state(
                     peers
                         .remove(&region.name)
                         .unwrap_or_default()
-                        .poll_region_and_log_changes(&alerting, region),
+                        .poll_alerting_state_and_log_failures(&alerting, region),
                 );
             }
         }

@@ -96,7 +96,7 @@ impl alert::Transport for Senders {
                     _ => Method::POST,
                 },
                 url: &url,
-                headers: request_headers(request).map_err(not_sent)?,
+                headers: build_notification_request_headers(request).map_err(not_sent)?,
                 body: request.body.clone().into(),
                 response_limit: alert::MAX_RESPONSE_BYTES,
                 timeout,
@@ -120,7 +120,7 @@ impl alert::Transport for Senders {
     }
 }
 
-fn request_headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+fn build_notification_request_headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let key = HeaderValue::from_str(&request.idempotency_key).map_err(|error| error.to_string())?;
     let mut headers = vec![
         (CONTENT_TYPE, HeaderValue::from_static(request.content_type)),

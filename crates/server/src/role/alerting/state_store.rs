@@ -57,7 +57,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
                     std::future::pending::<()>().await;
                 }
 
-                match self.coordinator.scan_prefix(PREFIX) {
+                match self.coordinator.list_entries_with_key_prefix(PREFIX) {
                     Ok(records) => {
                         *self.held_lease.lock() = lease.map(|lease| (lease, lease_updates));
                         return records
@@ -79,7 +79,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
             let held = self.held_lease.lock().as_ref().map(|(lease, _)| lease.clone());
             let lease = held.ok_or(WriteError::LeaseLost)?;
             let writes = changes.into_iter().map(|(key, value)| ([PREFIX, &key].concat(), value)).collect();
-            self.coordinator.write_with_lease(&lease, writes).await.map_err(|error| match error {
+            self.coordinator.write_if_lease_is_held(&lease, writes).await.map_err(|error| match error {
                 LeaseWriteError::Lost => WriteError::LeaseLost,
                 LeaseWriteError::Failed(failure) => WriteError::Failed(failure.message),
             })

@@ -36,8 +36,8 @@ pub(super) struct TenantConfigs {
 struct AppliedConfigs {
     tenants: Tenants,
     version: Option<Vec<u8>>,
-    /// The document and the outbound firewall rules from which each tenant's Alertmanager
-    /// configuration was built.
+    /// The posted configuration text and the outbound firewall rules from which each tenant's
+    /// Alertmanager configuration was built.
     sources: BTreeMap<TenantId, (Vec<u8>, Firewall)>,
 }
 
@@ -98,7 +98,7 @@ impl TenantConfigs {
 
         tenants.limits = Arc::clone(limits.unwrap_or(&tenants.limits));
         let records =
-            if tenants.is_enabled { self.store.scan_prefix(PREFIX.as_bytes())? } else { Vec::new() };
+            if tenants.is_enabled { self.store.list_entries_with_key_prefix(PREFIX.as_bytes())? } else { Vec::new() };
         let previous_sources = std::mem::take(sources);
         for (key, document) in records {
             let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else { continue };

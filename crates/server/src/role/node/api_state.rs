@@ -9,7 +9,7 @@ use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{RunningNode, external_labels, flag_values, process_info};
+use super::{RunningNode, external_labels, flag_values, collect_process_runtime_info};
 use crate::role::build_info;
 use crate::role::process::ProcessMetrics;
 
@@ -85,7 +85,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
-        import_space: Some(super::retention::build_import_disk_space_check(Arc::clone(&replication))),
+        import_space: Some(super::retention::disk_space_reservation_callback_for_imports(Arc::clone(&replication))),
         cardinality: Some(Arc::clone(&node.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {
@@ -106,29 +106,29 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         build: build_info(),
         flags: flag_values(flags),
         inactive_settings: not_active,
-        config_text: build_config_read_callback(node, |loaded| loaded.to_yaml().to_owned()),
+        config_text: build_active_config_getter(node, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let node = Arc::clone(node);
             Arc::new(move |pool| node.current.load().scrape_job_yaml(pool).map(str::to_owned))
         },
-        external_labels: build_config_read_callback(node, external_labels),
+        external_labels: build_active_config_getter(node, external_labels),
         web: Arc::clone(&node.web),
         notifications: Arc::clone(&node.notifications),
         read_permits: crate::role::start::remote_read_permits(flags),
         write_permits: WritePermits::default(),
-        rejections: super::peer_lists::share_rejections_with_peers(&replication),
-        ha: Some(super::peer_lists::share_ha_pairs_with_peers(&replication, &node.ingest)),
-        recent_queries: super::peer_lists::share_recent_queries_with_peers(
+        rejections: super::peer_lists::serve_rejected_writes_to_peers(&replication),
+        ha: Some(super::peer_lists::serve_ha_pair_statuses_to_peers(&replication, &node.ingest)),
+        recent_queries: super::peer_lists::serve_recent_queries_to_peers(
             &replication,
             Arc::clone(&node.clock),
         ),
-        usage: Some(super::peer_lists::share_usage_with_peers(&replication, usage)),
-        ui: Some(crate::role::ui::new_web_ui_content_provider(build_config_read_callback(node, |loaded| {
+        usage: Some(super::peer_lists::serve_usage_stats_to_peers(&replication, usage)),
+        ui: Some(crate::role::ui::new_web_ui_content_provider(build_active_config_getter(node, |loaded| {
             loaded.isobar.ui.clone()
         }))),
         otlp_settings: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            build_config_read_callback(node, move |loaded| {
+            build_active_config_getter(node, move |loaded| {
                 let otlp = loaded.otlp.clone();
                 Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
@@ -154,7 +154,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
 }
 
 /// Returns a callback that applies `read` to the active configuration.
-fn build_config_read_callback<T>(
+fn build_active_config_getter<T>(
     node: &Arc<RunningNode>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {
@@ -167,12 +167,12 @@ fn runtime_info_callback(
     start_ms: i64,
 ) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
     let node = Arc::clone(node);
-    let process = process_info(start_ms);
+    let process = collect_process_runtime_info(start_ms);
     Arc::new(move || {
         let (reload_success, last_config_ms) = node.reload_state.last_reload_status();
         let retention = node.replication.format_effective_retention();
         let retention_floor =
-            Some(node.replication.retention_horizon().floor).filter(|floor| *floor > i64::MIN);
+            Some(node.replication.oldest_retained_time_and_check_time().floor).filter(|floor| *floor > i64::MIN);
         let reload_error = node.reload_state.last_reload_error();
         let floors = node.replication.oldest_timestamps_per_retention_rule().0.into_iter();
         let loaded = node.current.load();

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the record of rejected writes. It is served to the other nodes, and can collect their
 /// rejected writes too.
-pub(super) fn share_rejections_with_peers(replication: &Arc<Replication>) -> Arc<Rejections> {
+pub(super) fn serve_rejected_writes_to_peers(replication: &Arc<Replication>) -> Arc<Rejections> {
     let rejections = Arc::new(Rejections::with_peer_rejection_lists(Arc::new(ListCollector(
         Arc::clone(replication),
         REJECTIONS,
@@ -31,12 +31,12 @@ pub(super) fn share_rejections_with_peers(replication: &Arc<Replication>) -> Arc
     let local = Arc::downgrade(&rejections);
     let storage = Arc::downgrade(replication);
     let export = move || Some(local.upgrade()?.encode_rejected_writes_for_peer(&*storage.upgrade()?));
-    replication.coordinator().register_handler(REJECTIONS, Arc::new(ExportResponder(export)));
+    replication.coordinator().register_peer_request_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
 }
 
 /// Serves this node's HA pairs to the other nodes, and returns the collector of all nodes' pairs.
-pub(super) fn share_ha_pairs_with_peers(
+pub(super) fn serve_ha_pair_statuses_to_peers(
     replication: &Arc<Replication>,
     ingest: &Arc<Ingest>,
 ) -> Arc<dyn HaPeers> {
@@ -45,20 +45,20 @@ pub(super) fn share_ha_pairs_with_peers(
     let export = move || {
         let mut pairs = storage.upgrade()?.ha_pair_statuses();
         pairs.extend(router.upgrade()?.undeduplicated_ha_replicas());
-        Some(api::export_ha_pairs(pairs))
+        Some(api::encode_ha_pair_statuses_as_json(pairs))
     };
-    replication.coordinator().register_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
+    replication.coordinator().register_peer_request_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
     Arc::new(HaPairCollector(ListCollector(Arc::clone(replication), HA_PAIRS), Arc::clone(ingest)))
 }
 
-pub(super) fn share_recent_queries_with_peers(
+pub(super) fn serve_recent_queries_to_peers(
     replication: &Arc<Replication>,
     clock: Arc<dyn Clock>,
 ) -> Arc<RecentQueries> {
     let queries =
         Arc::new(RecentQueries::with_peers(Arc::new(ListCollector(Arc::clone(replication), QUERIES))));
     let local = Arc::downgrade(&queries);
-    replication.coordinator().register_handler(
+    replication.coordinator().register_peer_request_handler(
         QUERIES,
         Arc::new(ExportResponder(move || {
             Some(local.upgrade()?.export_recent_queries(clock.monotonic_time()))
@@ -67,11 +67,11 @@ pub(super) fn share_recent_queries_with_peers(
     queries
 }
 
-pub(super) fn share_usage_with_peers(
+pub(super) fn serve_usage_stats_to_peers(
     replication: &Arc<Replication>,
     local_usage: Arc<dyn Responder>,
 ) -> Arc<dyn PeerLists> {
-    replication.coordinator().register_handler(USAGE, local_usage);
+    replication.coordinator().register_peer_request_handler(USAGE, local_usage);
     Arc::new(ListCollector(Arc::clone(replication), USAGE))
 }
 

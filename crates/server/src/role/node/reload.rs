@@ -14,10 +14,10 @@ impl RunningNode {
     /// Reloads the configuration file, all or nothing. The error names the file, line and column.
     pub(super) async fn reload_config(&self) -> Result<(), String> {
         let outcome = self.load_and_apply_config(ConfigSources::default).await;
-        // The cluster status note omits the error, which can quote the file, because the status is
-        // visible to all tenants.
+        // The note in the cluster status omits the reload error, because the error can quote the
+        // configuration file and the status is visible to all tenants.
         let note = "the configuration files of this node are invalid and not in effect: see its log, or run isobar check config";
-        self.replication.set_cluster_status_note("configuration", outcome.is_err().then_some(note));
+        self.replication.set_cluster_status_message("configuration", outcome.is_err().then_some(note));
         self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
         self.notifications.set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
 
@@ -41,8 +41,9 @@ impl RunningNode {
         Ok(())
     }
 
-    /// Applies changed Prometheus Operator objects, on top of the active files if those on disk are
-    /// invalid.
+    /// Reloads the configuration after Prometheus Operator objects have changed. If the
+    /// configuration files on disk are invalid, combines the objects with the last successfully
+    /// loaded files instead.
     async fn reload_prometheus_operator_objects(&self) -> Result<(), String> {
         if self.reload_config().await.is_ok() {
             return Ok(());
@@ -140,7 +141,7 @@ impl RunningNode {
     /// suspended.
     async fn apply_scrape_config(&self, loaded: &LoadedConfig) -> Result<(), String> {
         let mut scrape = loaded.scrape.clone();
-        if !self.roles.scrape || *self.config_comparison.watch_suspended().borrow() {
+        if !self.roles.scrape || *self.config_comparison.watch_scrape_and_rule_suspension().borrow() {
             scrape.jobs.clear();
         }
         self.scraper.apply_config(scrape).await.map_err(|e| e.to_string())
@@ -149,7 +150,7 @@ impl RunningNode {
     /// Suspends scrape jobs and rule files while this node's default tenant differs from the
     /// cluster's, and resumes them afterwards. Never returns.
     async fn suspend_scrapes_and_rules_on_tenant_mismatch(&self) -> Infallible {
-        let mut suspended = self.config_comparison.watch_suspended();
+        let mut suspended = self.config_comparison.watch_scrape_and_rule_suspension();
         loop {
             suspended.mark_unchanged();
             {
@@ -174,7 +175,7 @@ impl RunningNode {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_on_change(file, self.initial_fingerprint, interval, || self.reload_config())
+                config::reload_config_on_change(file, self.initial_fingerprint, interval, || self.reload_config())
                     .await;
             }
             std::future::pending().await

@@ -87,7 +87,7 @@ pub(super) fn log_retention_policy(requested: &BTreeMap<String, String>, replica
 
 /// Formats a size as the value of a cluster setting.
 fn format_size_setting(bytes: u64) -> String {
-    if bytes == 0 { "0".to_owned() } else { size::format(bytes) }
+    if bytes == 0 { "0".to_owned() } else { size::format_byte_size(bytes) }
 }
 
 /// Keeps the time limits of ingest up to date, so that it rejects samples that are too old or too
@@ -104,7 +104,7 @@ pub(super) async fn update_ingest_limits(
     let mut observed_at = clock.monotonic_time();
     let mut applied = ingest::Limits::default();
     loop {
-        let horizon = replication.retention_horizon();
+        let horizon = replication.oldest_retained_time_and_check_time();
         if horizon.now != cluster_time {
             (cluster_time, observed_at) = (horizon.now, clock.monotonic_time());
         }
@@ -143,15 +143,15 @@ pub(super) async fn show_retention_warnings(
     }
 }
 
-pub(super) fn build_import_disk_space_check(replication: Arc<Replication>) -> api::ImportSpaceCheck {
+pub(super) fn disk_space_reservation_callback_for_imports(replication: Arc<Replication>) -> api::ImportSpaceCheck {
     Arc::new(move |bytes| {
         let replication = Arc::clone(&replication);
         Box::pin(async move { replication.try_reserve_import_disk_space(bytes).await })
     })
 }
 
-/// Warns of retention rules whose tenant may be mistyped, because the series that they were meant
-/// to keep would expire with the default retention.
+/// Warns of retention rules that name an unknown tenant. If the name is mistyped, the series that
+/// the rule was meant to keep expire with the default retention.
 pub(super) fn warn_of_unknown_tenants(
     rules: &SelectorTable,
     replication: &Replication,
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_retention_requests_nothing_and_omitted_limits_are_unlimited() {
+    fn unset_retention_changes_no_cluster_setting_and_omitted_limits_are_unlimited() {
         let file = |retention: &str| format!("storage: {{tsdb: {{retention: {retention}}}}}");
         let time = "--storage.tsdb.retention.time=30d";
         let size = "--storage.tsdb.retention.size=10GB";

@@ -57,7 +57,7 @@ impl CardinalityStatistics {
             started_ms: clock.now_ms(),
             clock,
         });
-        statistics.store.register_handler(TOPIC, Arc::clone(&statistics) as _);
+        statistics.store.register_peer_request_handler(TOPIC, Arc::clone(&statistics) as _);
         statistics
     }
 

@@ -67,7 +67,7 @@ fn directory_size_bytes(path: &Path, seen: &mut HashSet<u64>) -> io::Result<u64>
     Ok(bytes)
 }
 
-fn disk_usage(dir: &Path) -> io::Result<serde_json::Value> {
+fn measure_disk_usage_as_json(dir: &Path) -> io::Result<serde_json::Value> {
     let stats = rustix::fs::statvfs(dir)?;
     let [free, total] = [stats.f_bavail, stats.f_blocks].map(|blocks| blocks * stats.f_frsize);
     Ok(
@@ -79,7 +79,7 @@ impl Responder for Usage {
     fn respond(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let dir = self.data_dir.clone();
-            let disk = tokio::task::spawn_blocking(move || dir.as_deref().map(disk_usage).transpose()).await;
+            let disk = tokio::task::spawn_blocking(move || dir.as_deref().map(measure_disk_usage_as_json).transpose()).await;
             let disk = disk.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
                 Failure::internal(format!("failed to measure the data directory: {error}"))
             })?;

@@ -59,7 +59,7 @@ impl NotificationHold {
         }
     }
 
-    pub(super) fn set_rules(&mut self, groups: &[Group], scrape_interval: i64) {
+    pub(super) fn compute_hold_delays_from_alerting_rules(&mut self, groups: &[Group], scrape_interval: i64) {
         self.scrape_interval = scrape_interval;
         self.rules.clear();
 
@@ -114,8 +114,8 @@ impl NotificationHold {
             return false;
         }
 
-        // The alert may have started or ended only for lack of samples. Give its rule time to
-        // correct that.
+        // After a restore, the alert may have started or ended only because samples were missing.
+        // Hold its notification until its rule has had time to correct that.
         now - resumed_at < self.time_until_alert_is_reliable(delays, alert.is_resolved)
     }
 
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn low_rate_alert_is_held_until_its_range_window_has_filled() {
+    fn low_traffic_alert_is_held_after_restore_until_its_range_has_samples() {
         let tenant = TenantId::anonymous();
         let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
         let delays = RuleDelays { to_resolve: 600, to_fire: 600, fires_on_undercount: true };

@@ -33,7 +33,7 @@ impl SampleSink for ObservingSink {
         let guard = &self.guard;
         if guard.restore_mode() != Some(RestoreMode::Hold)
             || guard.first_write_times.lock().contains_key(&batch.tenant)
-            || !has_current_samples(&batch, guard.clock.now_ms())
+            || !has_recent_workload_samples(&batch, guard.clock.now_ms())
         {
             return self.inner.write(batch);
         }
@@ -50,7 +50,7 @@ impl SampleSink for ObservingSink {
     }
 }
 
-fn has_current_samples(batch: &WriteBatch, now: i64) -> bool {
+fn has_recent_workload_samples(batch: &WriteBatch, now: i64) -> bool {
     let floats = batch.samples.iter().map(|sample| sample.timestamp);
     let mut timestamps = floats.chain(batch.histograms.iter().map(|(timestamp, _)| *timestamp));
     !batch.backfill

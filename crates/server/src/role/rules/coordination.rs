@@ -66,9 +66,9 @@ impl RuleCoordination {
     /// Registers this node as an evaluator of rules. `rules` responds to the requests of other
     /// nodes.
     pub(super) fn register_as_rule_evaluator(&self, rules: &Arc<ruler::Manager>) {
-        self.coordinator.register_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
-        // Applying for the lease only registers this node as a participant. All participants
-        // evaluate rules, so the lease itself is unused.
+        self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
+        // Offering to hold the lease is only a way to be listed among the nodes that evaluate
+        // rules. All listed nodes evaluate rules, so it does not matter which one gets the lease.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
     }
 
@@ -90,7 +90,7 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.coordinator.scan_prefix(format!("{PREFIX}{prefix}").as_bytes())?;
+        let pairs = self.coordinator.list_entries_with_key_prefix(format!("{PREFIX}{prefix}").as_bytes())?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
     }
@@ -148,7 +148,8 @@ async fn commit_coordination_changes_in_batches(
             changes.push(next);
         }
 
-        // Collect the next batch while this one is being committed.
+        // Commit in a separate task, so that this loop can collect the next batch of changes
+        // meanwhile.
         tokio::spawn(commit_coordination_batch(coordinator.clone(), changes));
     }
 }

@@ -16,7 +16,7 @@ pub(super) const VERSION_KEY: &[u8] = b"rules/files-version";
 /// Reads the cluster-wide name of each rule file path from this node's replica of the meta group.
 fn read_rule_file_aliases(coordinator: &Coordinator) -> Result<RuleFileAliases, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let pairs = coordinator.scan_prefix(PREFIX.as_bytes())?;
+    let pairs = coordinator.list_entries_with_key_prefix(PREFIX.as_bytes())?;
     let records = pairs.iter().map(|(key, value)| (text(&key[PREFIX.len()..]), text(value)));
     Ok(RuleFileAliases::from_names_by_path(records.collect()))
 }

@@ -44,7 +44,7 @@ impl RuleQueries {
             missing.clone(),
         );
         Self {
-            frontend: frontend.frontend_for_local_rules(Arc::clone(&federation)).with_rule_priority(),
+            frontend: frontend.frontend_for_local_rules(Arc::clone(&federation)).with_high_priority_for_rule_queries(),
             background: frontend.frontend_for_local_rules(Arc::clone(&federation)),
             outages: RegionOutages::start_probing_regions(Arc::clone(&federation), clock),
             federation,
@@ -70,8 +70,8 @@ impl RuleQueries {
         // Always collect the unavailable regions instead of failing the query, so that the metric
         // can count each one by name.
         let missing_regions = MissingRegions::new(true)
-            .with_region_provenance(provenance.clone())
-            .with_dispensable_regions(dispensable.map(|region| region.name).collect());
+            .with_recording_of_source_regions(provenance.clone())
+            .with_regions_not_needed_for_result(dispensable.map(|region| region.name).collect());
         let options =
             Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
         let outcome = self.frontend.instant_query(expr, time, &options).await;
@@ -85,7 +85,7 @@ impl RuleQueries {
         }
 
         let mut coverage =
-            Coverage { own_region, ..self.compute_query_region_coverage(&missing_regions, &provenance) };
+            Coverage { own_region, ..self.compute_regions_covered_by_query(&missing_regions, &provenance) };
         if self.scope != RuleScope::Local {
             coverage.past_outages = self.outages.latest_outages(tenant);
         }
@@ -99,7 +99,7 @@ impl RuleQueries {
         (outcome.map_err(Failure::from).and_then(|result| to_instant_vector(result.value)), coverage)
     }
 
-    fn compute_query_region_coverage(
+    fn compute_regions_covered_by_query(
         &self,
         missing_regions: &MissingRegions,
         provenance: &Provenance,

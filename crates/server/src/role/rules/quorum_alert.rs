@@ -26,7 +26,8 @@ use crate::role::alerting::Alerting;
 const FALLBACK_AFTER_CHECKS: u32 = 4;
 /// The number of quorum checks between two resends of the firing alerts.
 const RESEND_AFTER_CHECKS: u32 = 120;
-/// How long startup may take before the configuration is applied just for the quorum alert.
+/// How long a node may take to become ready before it applies its alerting configuration early,
+/// just so that it can send the `IsobarQuorumLost` alert.
 const SLOW_START: Duration = Duration::from_secs(10);
 
 struct QuorumWatcher {
@@ -64,7 +65,7 @@ pub(super) fn start_quorum_watcher(
 impl Rules {
     /// Enables the quorum alert if startup is slow. Run this while the node waits to become ready,
     /// which needs a quorum. Never returns.
-    pub(in crate::role) async fn enable_quorum_alert_on_slow_start(
+    pub(in crate::role) async fn enable_quorum_loss_alert_if_startup_is_slow(
         &self,
         loaded: &ArcSwap<LoadedConfig>,
         scraper: &scrape::Manager,

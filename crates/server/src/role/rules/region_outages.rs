@@ -16,9 +16,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time in ms after the last evaluation of a global rule at which the regions are no longer
 /// probed.
 const IDLE_AFTER_MS: i64 = 3_600_000;
-/// How long an ongoing region outage that the probes detected is reported, in ms. Rule evaluations
-/// notice a longer outage themselves. If they do not, only the probe is blocked, which must not
-/// hold back alerts.
+/// For how long, in ms, an ongoing region outage that only the probes detected is reported to
+/// global rules. A longer real outage also fails the rules' own queries. If it does not, only the
+/// probe is blocked, which must not hold back alerts.
 const TRUSTED_FOR_MS: i64 = 120_000;
 
 /// An outage of a region, from the last successful probe before it to the last failed probe, in ms.

@@ -42,14 +42,14 @@ struct LoadedGroup {
     group: Option<Group>,
 }
 
-fn group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
+fn stored_rule_group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
     let namespace = golang::query_escape(namespace);
     let group = golang::query_escape(group);
     format!("{KEY_PREFIX}{}/{namespace}/{group}", tenant.as_str()).into_bytes()
 }
 
 /// Splits the key of a stored rule group into its tenant, namespace and group name.
-fn parse_group_key(key: &[u8]) -> Option<(TenantId, String, String)> {
+fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)> {
     let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(KEY_PREFIX)?.split('/');
     let tenant = TenantId::new(parts.next()?).ok()?;
     let mut name = || golang::query_unescape(parts.next()?).ok();
@@ -69,7 +69,7 @@ impl StoredRuleGroups {
     /// Parses a stored rule group, and returns it with its namespace. Returns `None` if it is
     /// invalid, which can happen if a node with other feature flags stored it.
     fn parse_group(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
-        let (tenant, namespace, group) = parse_group_key(key)?;
+        let (tenant, namespace, group) = parse_stored_rule_group_key(key)?;
         let spec = ruler::parse_rule_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
 tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed to load a stored rule group");
 });
@@ -99,12 +99,12 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 
     /// Returns the stored groups of all tenants, ready to run.
     pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
-        let records = self.coordinator.scan_prefix(KEY_PREFIX.as_bytes())?;
+        let records = self.coordinator.list_entries_with_key_prefix(KEY_PREFIX.as_bytes())?;
         let limits = self.limits.load();
         let mut loaded = self.loaded.lock();
         let mut previous = std::mem::take(&mut *loaded);
         for (key, text) in records {
-            let Some((tenant, ..)) = parse_group_key(&key) else { continue };
+            let Some((tenant, ..)) = parse_stored_rule_group_key(&key) else { continue };
             let source = (text, defaults, limits.for_tenant(tenant.as_str()).min_rule_interval);
             let unchanged = previous.remove(&key).filter(|cached| cached.source == source);
             let group =
@@ -124,7 +124,7 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         let table = self.limits.load();
         let limits = table.for_tenant(tenant.as_str());
         let rules = group.rules.len() as u64;
-        let stored = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let stored = self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
 
         let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
@@ -155,7 +155,8 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
             writes.push((VERSION_KEY.to_vec(), Some(after)));
 
             if self.coordinator.compare_and_set(vec![(VERSION_KEY.to_vec(), before.clone())], writes).await? {
-                // Wait for the local replica, so that the next read on this node sees the change.
+                // Wait until this node's replica of the coordination store has applied the change,
+                // so that the next read on this node sees it.
                 for _ in 0..tries {
                     if self.coordinator.get(VERSION_KEY)? != before {
                         break;
@@ -177,7 +178,7 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 impl RuleStore for StoredRuleGroups {
     fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut namespaces = Namespaces::new();
-        let records = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let records = self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse_group(key, text)) {
             namespaces.entry(namespace).or_default().push(group);
         }
@@ -192,7 +193,7 @@ impl RuleStore for StoredRuleGroups {
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let write =
-                (group_key(tenant, namespace, &group.name), Some(group.to_yaml_document().into_bytes()));
+                (stored_rule_group_key(tenant, namespace, &group.name), Some(group.to_yaml_document().into_bytes()));
             self.commit_rule_group_change(|| {
                 self.check_tenant_rule_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
             })
@@ -208,10 +209,10 @@ impl RuleStore for StoredRuleGroups {
         group: Option<&'a str>,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            let prefix = group_key(tenant, namespace, "");
-            let wanted = group.map(|group| group_key(tenant, namespace, group));
+            let prefix = stored_rule_group_key(tenant, namespace, "");
+            let wanted = group.map(|group| stored_rule_group_key(tenant, namespace, group));
             let plan = || {
-                let pairs = self.coordinator.scan_prefix(&prefix)?.into_iter();
+                let pairs = self.coordinator.list_entries_with_key_prefix(&prefix)?.into_iter();
                 let deletions: Vec<CoordinationWrite> = pairs
                     .filter(|(key, _)| wanted.as_ref().is_none_or(|wanted| wanted == key))
                     .map(|(key, _)| (key, None))
@@ -228,12 +229,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_keys_round_trip_for_any_name() {
+    fn stored_rule_group_keys_round_trip_for_any_name() {
         let tenant = TenantId::new("team-a").unwrap();
         for (namespace, group) in [("a", "b"), ("a/b c", "ü%2F"), ("..", ".")] {
-            let key = group_key(&tenant, namespace, group);
-            assert_eq!(parse_group_key(&key), Some((tenant.clone(), namespace.to_owned(), group.to_owned())));
+            let key = stored_rule_group_key(&tenant, namespace, group);
+            assert_eq!(parse_stored_rule_group_key(&key), Some((tenant.clone(), namespace.to_owned(), group.to_owned())));
         }
-        assert_eq!(parse_group_key(b"rules/stored/a/b"), None);
+        assert_eq!(parse_stored_rule_group_key(b"rules/stored/a/b"), None);
     }
 }

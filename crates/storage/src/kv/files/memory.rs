@@ -21,11 +21,11 @@ struct Contents {
 }
 
 impl Contents {
-    fn get(&self, name: &str) -> io::Result<&Vec<u8>> {
+    fn file_bytes(&self, name: &str) -> io::Result<&Vec<u8>> {
         self.files.get(name).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    fn files_for_modification(&mut self) -> io::Result<&mut BTreeMap<String, Vec<u8>>> {
+    fn files_mut_unless_disk_full(&mut self) -> io::Result<&mut BTreeMap<String, Vec<u8>>> {
         if let Some(left) = &mut self.changes_left {
             *left = left.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
         }
@@ -55,13 +55,13 @@ impl MemoryFiles {
 
 impl Files for MemoryFiles {
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.0.lock().files_for_modification()?.entry(name.to_owned()).or_default().extend_from_slice(bytes);
+        self.0.lock().files_mut_unless_disk_full()?.entry(name.to_owned()).or_default().extend_from_slice(bytes);
         Ok(())
     }
 
     fn rename_durably(&self, from: &str, to: &str) -> io::Result<()> {
         let mut contents = self.0.lock();
-        let files = contents.files_for_modification()?;
+        let files = contents.files_mut_unless_disk_full()?;
         let bytes = files.remove(from).ok_or(ErrorKind::NotFound)?;
         files.insert(to.to_owned(), bytes);
         Ok(())
@@ -70,7 +70,7 @@ impl Files for MemoryFiles {
     fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
         let mut contents = self.0.lock();
         contents.read_bytes += len as u64 + readahead_bytes;
-        let bytes = contents.get(name)?.get(offset as usize..).and_then(|rest| rest.get(..len));
+        let bytes = contents.file_bytes(name)?.get(offset as usize..).and_then(|rest| rest.get(..len));
         Ok(bytes.ok_or(ErrorKind::UnexpectedEof)?.to_vec())
     }
 
@@ -79,7 +79,7 @@ impl Files for MemoryFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().files_for_modification()?.remove(name);
+        self.0.lock().files_mut_unless_disk_full()?.remove(name);
         Ok(())
     }
 
@@ -88,15 +88,15 @@ impl Files for MemoryFiles {
     }
 
     fn file_size(&self, name: &str) -> io::Result<u64> {
-        Ok(self.0.lock().get(name)?.len() as u64)
+        Ok(self.0.lock().file_bytes(name)?.len() as u64)
     }
 
     fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()> {
-        std::fs::write(path, self.0.lock().get(name)?)
+        std::fs::write(path, self.0.lock().file_bytes(name)?)
     }
 
     fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()> {
-        self.0.lock().files_for_modification()?.insert(name.to_owned(), std::fs::read(path)?);
+        self.0.lock().files_mut_unless_disk_full()?.insert(name.to_owned(), std::fs::read(path)?);
         Ok(())
     }
 }

@@ -7,16 +7,16 @@ use std::sync::atomic::Ordering;
 
 use super::rewrite::DayRewrite;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayReader, format_date, shard_file_name_prefix};
-use crate::head::day_of;
+use crate::day_file::{DayFile, DayReader, format_day_as_date, shard_file_name_prefix};
+use crate::head::day_number_of_timestamp;
 use crate::shard::Shard;
-use crate::shard::expired::expired_series_in_file;
-use crate::shard::read::selection::{day_range, ranges_overlap};
+use crate::shard::expired::expired_series_in_day_file;
+use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
 
 /// The number of maintenance steps before a failed day is retried: about an hour.
 const RETRY_STEPS: u64 = 720;
-/// The number of maintenance steps before a retry after the disk was full, which an operator may be
-/// fixing: about half a minute.
+/// The number of maintenance steps (about half a minute) before writing a day file is retried after
+/// the disk was full. It is short because an operator may be freeing space.
 const NO_SPACE_RETRY_STEPS: u64 = 6;
 
 /// The progress of work on day files.
@@ -26,8 +26,9 @@ pub(super) struct FileWork {
     /// The days whose file could not be written, each with the number of idle maintenance steps
     /// until the next attempt.
     postponed: BTreeMap<i64, u64>,
-    /// For each day whose file was checked for expired and deleted samples: the log index of the
-    /// day's last change at the time of the check, and that index capped at the last flushed index.
+    /// For each day whose file was checked for expired and deleted samples, two Raft log indexes
+    /// from the time of the check: that of the day's last change, and the same index capped at the
+    /// last flushed one. The check is repeated when either changes.
     checked: BTreeMap<i64, (u64, u64)>,
     /// Whether the directory of day files was compared with the database's records since the last
     /// attempt to write a file.
@@ -79,7 +80,7 @@ impl Shard {
         match result {
             Ok(unfinished) => work.rewrite = unfinished,
             Err(error) => {
-                tracing::error!(shard = %self.id, day = format_date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
+                tracing::error!(shard = %self.id, day = format_day_as_date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
                 self.metrics.day_file_failures.inc();
                 work.postponed
                     .insert(day, if error.is_disk_full() { NO_SPACE_RETRY_STEPS } else { RETRY_STEPS });
@@ -89,9 +90,9 @@ impl Shard {
         true
     }
 
-    /// Finds the next day whose file must be written, or checked for deleted and expired samples.
-    /// Returns the day and the started rewrite, which is `None` if the check found nothing. Newer
-    /// days are queried more, so they come first.
+    /// Finds the next day whose day file must be written, or checked for deleted and expired
+    /// samples. Returns the day and the file rewrite that was started, which is `None` if the check
+    /// found no such samples. Newer days are queried more, so they come first.
     fn begin_next_day_file_rewrite(
         &self,
         work: &mut FileWork,
@@ -137,7 +138,7 @@ impl Shard {
     fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
-        tombstones.retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, day_range(file.day)));
+        tombstones.retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day)));
         if tombstones.is_empty() {
             return Ok(false);
         }
@@ -153,7 +154,7 @@ impl Shard {
 
     fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
         let floors = Arc::clone(&self.state.read().head.series_floors);
-        Ok(!expired_series_in_file(file, &self.tenants(), &floors)?.is_empty())
+        Ok(!expired_series_in_day_file(file, &self.tenants(), &floors)?.is_empty())
     }
 
     /// Deletes the day files that no database record references and no reader holds, and reports
@@ -182,10 +183,11 @@ impl Shard {
             // references a deleted day file.
             match self.kv.flush() {
                 Err(error) if error.is_disk_full() => {
-                    // Files of days before the retention floor can be deleted without the flush:
-                    // after a crash the WAL restores the floor, and nothing reads them.
+                    // The disk is too full for a flush, but the files of days before the retention
+                    // cutoff can be deleted without one: after a crash the WAL restores the cutoff,
+                    // so nothing reads them.
                     let first_kept =
-                        shard_file_name_prefix(self.id) + &format_date(day_of(self.retention_floor().max(0)));
+                        shard_file_name_prefix(self.id) + &format_day_as_date(day_number_of_timestamp(self.retention_floor().max(0)));
                     let mut expired = unused.extract_if(|name| *name < first_kept);
                     expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
                     self.kv

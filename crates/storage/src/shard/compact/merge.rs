@@ -14,10 +14,10 @@ use super::day_files::FileWork;
 use crate::StorageError;
 use crate::codec::encode_checksummed_record;
 use crate::head::source::NO_SERIES;
-use crate::head::{DAY_MS, Head, day_of};
+use crate::head::{DAY_MS, Head, day_number_of_timestamp};
 use crate::index::MemIndex;
 use crate::kv::{Batch, Family, for_each_key_with_prefix};
-use crate::page::{Mask, MergeInput, PageReader, compact_pages};
+use crate::page::{Mask, MergeInput, PageReader, compact_storage_pages};
 use crate::shard::days::{
     PART_INDEX, PART_LOCATIONS, PART_REVIVED, PART_SEALED, SEAL_TENANT, encode_series_locations,
 };
@@ -26,11 +26,11 @@ use crate::shard::{MaintenanceProgress, SERIES_PER_LOCK, Shard};
 
 /// The target number of rows in a compacted page.
 pub(in crate::shard) const TARGET_ROWS: usize = 480;
-/// A page counts as small, and so as a candidate for compaction, if its longest series has fewer
-/// rows than this.
+/// A storage page counts as small, and so as a candidate for compaction, if its longest series has
+/// fewer samples than this.
 const SMALL_ROWS: usize = TARGET_ROWS / 2;
-/// The number of small or of out-of-order pages of one group of 64 slots that triggers a compaction
-/// before the day is complete.
+/// The number of small or of out-of-order storage pages of the same 64 series that triggers their
+/// compaction before the day is complete.
 const MIN_PAGES_TO_COMPACT: u32 = 12;
 /// The bit that is set in the page numbers of compacted pages.
 pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
@@ -39,7 +39,8 @@ pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
 /// source) and its series ref.
 pub(in crate::shard) type LocatedSeries = (Labels, (u32, u32, u64));
 
-/// The numbers of pages of one day and group of 64 slots that are waiting for compaction.
+/// The numbers of storage pages that are waiting for compaction, for one day and one group of 64
+/// series.
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingPages {
     small: u32,
@@ -73,8 +74,8 @@ impl Shard {
     pub fn run_maintenance_step(&self, max_bytes: u64) -> Result<MaintenanceProgress, StorageError> {
         let mut maintenance = self.maintenance.lock();
         if self.state.read().apply_error.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
-            // The shard has failed or its data was removed, so the stored records and files may no
-            // longer match this state.
+            // Skip maintenance: the shard has failed or its data was removed, so its database
+            // records and files may no longer match its in-memory state.
             return Ok(MaintenanceProgress::default());
         }
 
@@ -140,7 +141,7 @@ impl Shard {
 
         let live = self.days.unsealed_days();
         for day in live {
-            if is_complete(day) && !has_samples_in_memory(&self.state.read().head, day) {
+            if is_complete(day) && !head_has_unflushed_samples_of_day(&self.state.read().head, day) {
                 self.seal_day(day)?;
                 maintenance.pending_pages.retain(|(d, ..), _| *d != day);
                 progress.has_more = true;
@@ -162,15 +163,15 @@ impl Shard {
     /// Returns whether a day has ended and has stopped receiving samples, by the shard's clock.
     pub(super) fn is_day_complete(&self, day: i64) -> bool {
         let head = &self.state.read().head;
-        head.is_day_complete(day, self.config.late_window_ms, head.clock)
+        head.has_day_stopped_receiving_samples(day, self.config.late_window_ms, head.clock)
     }
 
     /// Drops the days that lie entirely before the retention floor.
     fn drop_expired_days(&self, floor: i64, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
-        let expired: Vec<i64> = self.days.stored.read().range(..day_of(floor)).map(|(day, _)| *day).collect();
+        let expired: Vec<i64> = self.days.stored.read().range(..day_number_of_timestamp(floor)).map(|(day, _)| *day).collect();
         for day in expired {
             let from = keys::shard_day_key_prefix(day, self.id);
-            let until = crate::kv::prefix_end(&from).unwrap_or_else(|| vec![0xff; 10]);
+            let until = crate::kv::key_prefix_exclusive_upper_bound(&from).unwrap_or_else(|| vec![0xff; 10]);
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
@@ -182,8 +183,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Counts the small pages of the unsealed days and records the time spans of all their pages.
-    /// Neither is known after a restart.
+    /// Scans the storage pages of the days that are not sealed yet, to count those that need
+    /// compaction and to record the time spans of all. Neither is known after a restart.
     fn scan_pages_of_unsealed_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
         let live = self.days.unsealed_days();
         let spans = self.stored_page_time_spans();
@@ -196,8 +197,8 @@ impl Shard {
                 |key, value| {
                     if let Some(key) = PageKey::decode(key) {
                         spans.record_page_time_span(&key);
-                        // A corrupt page is not counted as small and not reported here; the queries
-                        // that need it report the corruption.
+                        // A corrupt storage page does not count as small enough to need compaction,
+                        // and is not reported here; the queries that need it report the corruption.
                         let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
                         if key.is_out_of_order || rows < SMALL_ROWS {
                             maintenance.count_page_pending_compaction(&key);
@@ -211,8 +212,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Compacts the small and the out-of-order pages of one day and group of 64 slots, together
-    /// with the large pages that the out-of-order pages overlap.
+    /// Compacts the small and the out-of-order storage pages of one day and one group of 64 series,
+    /// together with the large pages that the out-of-order pages overlap.
     fn compact_pages_of_series_group(
         &self,
         (day, source, group): (i64, u32, u32),
@@ -224,7 +225,7 @@ impl Shard {
         for_each_key_with_prefix(
             &*self.kv,
             Family::Pages,
-            &keys::slot_group_page_key_prefix(day, self.id, source, group),
+            &keys::page_key_prefix_for_series_group(day, self.id, source, group),
             |key, value| {
                 let Some(key) = PageKey::decode(key) else { return Ok(()) };
                 match PageReader::open(value.to_vec()) {
@@ -238,8 +239,8 @@ impl Shard {
             },
         )?;
         if let Some(error) = corruption {
-            // Do not compact this group of pages if one is corrupt, so that reads keep reporting
-            // the corruption.
+            // Do not compact these storage pages if one is corrupt: leaving it in place makes reads
+            // keep reporting the corruption.
             tracing::error!(shard = %self.id, %error, "corrupt page; skipping compaction of its neighbors");
             return Ok(());
         }
@@ -264,7 +265,7 @@ impl Shard {
         }
 
         pages.sort_by_key(|(key, page)| (key.is_out_of_order, page.page_metadata().sequence, key.min_time));
-        let Some(masks) = self.deletion_masks((day, source), &pages)? else { return Ok(()) };
+        let Some(masks) = self.deleted_time_ranges_per_page((day, source), &pages)? else { return Ok(()) };
         let inputs: Vec<MergeInput<'_, Vec<u8>>> =
             pages.iter().zip(&masks).map(|((_, page), masks)| MergeInput { page, masks }).collect();
 
@@ -275,8 +276,8 @@ impl Shard {
         }
 
         let is_out_of_order = pages.iter().all(|(key, _)| key.is_out_of_order);
-        // Compacted pages get distinct numbers, so that a retried flush whose pages were compacted
-        // meanwhile overwrites nothing.
+        // Compacted storage pages get page numbers that flushes never use. Otherwise a retried
+        // flush, whose pages were compacted meanwhile, could overwrite the compacted ones.
         let number = pages
             .iter()
             .filter(|(k, _)| k.is_out_of_order == is_out_of_order)
@@ -286,7 +287,7 @@ impl Shard {
             | COMPACTED_BIT;
         let mut written = 0;
         let spans = self.stored_page_time_spans();
-        let merged = compact_pages(&inputs, TARGET_ROWS, |bytes, summary| {
+        let merged = compact_storage_pages(&inputs, TARGET_ROWS, |bytes, summary| {
             let key = PageKey {
                 day,
                 shard: self.id.0,
@@ -315,7 +316,7 @@ impl Shard {
 
     /// Returns the time ranges that tombstones delete from each of `pages`, or `None` if a series
     /// of a page is neither in the head nor in the day's index.
-    fn deletion_masks(
+    fn deleted_time_ranges_per_page(
         &self,
         (day, source): (i64, u32),
         pages: &[(PageKey, PageReader<Vec<u8>>)],
@@ -328,7 +329,7 @@ impl Shard {
         let mut evicted_refs = None;
         let mut masks_by_page = Vec::with_capacity(pages.len());
         for (_, page) in pages {
-            match self.page_deletion_masks((day, source), page, &tombstones, &mut evicted_refs)? {
+            match self.tombstoned_time_ranges_in_page((day, source), page, &tombstones, &mut evicted_refs)? {
                 Some(masks) => masks_by_page.push(masks),
                 None => return Ok(None),
             }
@@ -348,8 +349,9 @@ impl Shard {
                 let Some(key) = PageKey::decode(key) else { return Ok(()) };
                 match PageReader::open(value) {
                     Ok(page) => slots.extend(page.iter_series().map(|s| (key.source, s.slot))),
-                    // A corrupt page is skipped. Its series are still indexed if they have other pages,
-                    // and queries that read it report the corruption.
+                    // A corrupt storage page is skipped while building the day's label index. Its
+                    // series are still indexed if they have other pages, and queries that read it
+                    // report the corruption.
                     Err(e) => {
                         let error = self.report_corruption(&key.format_page_description(), e.to_string());
                         tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
@@ -366,7 +368,7 @@ impl Shard {
         for part in slots.chunks(SERIES_PER_LOCK) {
             let state = self.state.read();
             for (source, slot) in part {
-                match series_in_slot(&state.head, *source, *slot) {
+                match lookup_head_series_by_slot(&state.head, *source, *slot) {
                     Some((tenant, labels, series_ref)) => {
                         by_tenant.entry(tenant).or_default().push((labels, (*source, *slot, series_ref)));
                     }
@@ -378,8 +380,8 @@ impl Shard {
         }
 
         if !not_in_head.is_empty() {
-            // Series that have left the head are taken from the day's previous index, which still
-            // lists them.
+            // The labels of series that were evicted from the head are taken from the day's
+            // previous label index, which still lists them.
             for tenant in 0..self.state.read().head.tenants.len() as u32 {
                 self.visit_indexed_series(day, tenant, |labels, location| {
                     if not_in_head.contains(&(location.0, location.1)) {
@@ -391,10 +393,10 @@ impl Shard {
 
         let mut batch = Batch::default();
         for (tenant, series) in by_tenant {
-            put_day_index(self.id, day, tenant, series, &mut batch)?;
+            add_day_label_index_to_batch(self.id, day, tenant, series, &mut batch)?;
         }
-        // The new index lists every series of the previous one, so it can be written before the day
-        // is marked as sealed.
+        // The day's new label index lists every series of the previous one, so it can safely
+        // replace that one before the day is marked as sealed.
         self.kv.write(batch)?;
         self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
 
@@ -408,7 +410,7 @@ impl Shard {
             // Holding the state lock keeps log entries from adding rows to the day between the
             // check and the sealing.
             let state = self.state.read();
-            if has_samples_in_memory(&state.head, day) {
+            if head_has_unflushed_samples_of_day(&state.head, day) {
                 return Ok(());
             }
             self.days.mark_day_sealed(day);
@@ -441,7 +443,7 @@ impl Shard {
 
 /// Builds the label index of `series` for a day and tenant, and adds it to `batch` with the series'
 /// locations.
-pub(in crate::shard) fn put_day_index(
+pub(in crate::shard) fn add_day_label_index_to_batch(
     shard: ShardId,
     day: i64,
     tenant: u32,
@@ -471,7 +473,7 @@ pub(in crate::shard) fn put_day_index(
 }
 
 /// Returns whether the head has samples of `day` that are not in stored pages yet.
-pub(in crate::shard) fn has_samples_in_memory(head: &Head, day: i64) -> bool {
+pub(in crate::shard) fn head_has_unflushed_samples_of_day(head: &Head, day: i64) -> bool {
     let range = day.saturating_mul(DAY_MS)..=day.saturating_mul(DAY_MS).saturating_add(DAY_MS - 1);
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {
@@ -484,7 +486,7 @@ pub(in crate::shard) fn has_samples_in_memory(head: &Head, day: i64) -> bool {
     })
 }
 
-pub(super) fn series_in_slot(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
+pub(super) fn lookup_head_series_by_slot(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
     let sid = head.sources.get(source)?.slots.get(slot as usize)?.series;
     (sid != NO_SERIES)
         .then(|| (head.series.tenant_number(sid), head.series_labels(sid), head.series.series_ref(sid)))

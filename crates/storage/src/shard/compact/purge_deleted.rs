@@ -13,9 +13,9 @@ use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, for_each_key_with_prefix};
-use crate::page::{Mask, MergeInput, PageReader, compact_pages};
+use crate::page::{Mask, MergeInput, PageReader, compact_storage_pages};
 use crate::shard::keys::{self, PageKey, StateKind};
-use crate::shard::read::selection::{day_range, ranges_overlap};
+use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
 use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source (target) and slot (index in the
@@ -42,11 +42,12 @@ impl Shard {
         maintenance.files.abandon_day_file_rewrite();
         let mut days = self.stored_days();
         days.retain(|day| {
-            tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, day_range(*day)))
+            tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, time_range_of_day(*day)))
         });
 
-        // Tombstones that only replace sample values can be created every minute. They must not
-        // cost a pass over the whole day, and the old values need not be physically erased.
+        // Tombstones that only hide replaced samples can be created every minute, and the old
+        // values need not be physically erased. If all tombstones are of this kind, rewrite only
+        // the affected targets' pages instead of scanning the whole day.
         let must_erase = !tombstones.iter().all(Tombstone::is_sample_replacement);
         let sources = if must_erase { None } else { self.source_ids_of_tombstoned_series(&tombstones) };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
@@ -60,20 +61,21 @@ impl Shard {
                 && must_erase
             {
                 rewritten.insert(day);
-                self.prune_day_index(day)?;
+                self.remove_deleted_series_from_day_index(day)?;
             }
         }
 
         self.remove_unused_day_files(&mut maintenance.files)?;
         self.compaction.reclaim_space_of_deleted_pages(&*self.kv, 0)?;
 
-        // The old pages remain in the database's files until those are compacted. If that fails,
-        // the tombstones are kept, which causes a retry, and the error is returned to the caller.
+        // The deleted samples stay in the key-value store's files until it compacts them, so force
+        // a compaction. If that fails, return the error and keep the tombstones, so that the purge
+        // is retried.
         rewritten.extend(self.uncompacted_days.lock().iter());
         for day in rewritten {
             self.uncompacted_days.lock().insert(day);
             let from = keys::shard_day_key_prefix(day, self.id);
-            if let Some(until) = crate::kv::prefix_end(&from) {
+            if let Some(until) = crate::kv::key_prefix_exclusive_upper_bound(&from) {
                 self.kv.compact_range(Family::Pages, &from, &until)?;
             }
             self.uncompacted_days.lock().remove(&day);
@@ -119,7 +121,7 @@ impl Shard {
         };
         let prefixes = match sources {
             Some(sources) => {
-                sources.iter().map(|source| keys::source_page_key_prefix(day, self.id, *source)).collect()
+                sources.iter().map(|source| keys::page_key_prefix_for_target(day, self.id, *source)).collect()
             }
             None => vec![keys::shard_day_key_prefix(day, self.id)],
         };
@@ -145,13 +147,13 @@ impl Shard {
             };
 
             let Some(masks) =
-                self.page_deletion_masks((day, key.source), &page, tombstones, &mut evicted_refs)?
+                self.tombstoned_time_ranges_in_page((day, key.source), &page, tombstones, &mut evicted_refs)?
             else {
                 stats.skipped_pages += 1;
                 continue;
             };
             if !masks.is_empty() {
-                self.rewrite_page_without_deleted(&key, &page, &masks, stats)?;
+                self.rewrite_page_without_deleted_samples(&key, &page, &masks, stats)?;
                 any_rewritten = true;
             }
         }
@@ -160,7 +162,7 @@ impl Shard {
 
     /// Returns the ranges that `tombstones` delete from a page, or `None` if one of its series is
     /// neither in the head nor in the day's index.
-    pub(in crate::shard) fn page_deletion_masks(
+    pub(in crate::shard) fn tombstoned_time_ranges_in_page(
         &self,
         (day, source): (i64, u32),
         page: &PageReader<Vec<u8>>,
@@ -202,12 +204,13 @@ impl Shard {
         Ok(Some(masks))
     }
 
-    /// Returns the refs of all series in the page indexes of a day.
+    /// Loads the refs of all series that have storage pages on `day` from that day's label indexes,
+    /// which also list series evicted from memory.
     fn load_evicted_series_refs(&self, day: i64) -> Result<EvictedRefs, StorageError> {
         let n_tenants = self.state.read().head.tenants.len() as u32;
         let mut refs = EvictedRefs::new();
         for tenant in 0..n_tenants {
-            let Some(sealed) = self.label_index_of_day_pages(day, tenant)? else { continue };
+            let Some(sealed) = self.cached_day_label_index_from_database(day, tenant)? else { continue };
             refs.extend(
                 sealed.locations.iter().map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
             );
@@ -215,7 +218,7 @@ impl Shard {
         Ok(refs)
     }
 
-    fn rewrite_page_without_deleted(
+    fn rewrite_page_without_deleted_samples(
         &self,
         key: &PageKey,
         page: &PageReader<Vec<u8>>,
@@ -223,7 +226,7 @@ impl Shard {
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        let rewritten = compact_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
+        let rewritten = compact_storage_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
             let min_time = summary.min_time;
             let max_time = summary.max_time;
             let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
@@ -237,8 +240,9 @@ impl Shard {
         let mut written = 0;
         for (new_key, bytes) in pages {
             if new_key != old_key && self.kv.get(Family::Pages, &new_key)?.is_some() {
-                // Pages of one flush share their page number, so the rewritten page's key can
-                // collide with that of another page. Leave this page unchanged then.
+                // Storage pages written by one flush share the page number in their database keys,
+                // so the key of a rewritten page can collide with that of another page. In that
+                // case, skip the rewrite.
                 stats.skipped_pages += 1;
                 return Ok(());
             }

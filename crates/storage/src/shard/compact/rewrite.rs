@@ -1,4 +1,5 @@
-//! Writes the file of a day, in bounded steps: from its pages and its previous file, without deleted and expired samples.
+//! Writes the file that holds one day's samples, in bounded steps. It merges the day's sample pages
+//! in the database with the day's previous file, and drops deleted and expired samples.
 //!
 //! The file is fsynced, then recorded in the database, then published to readers, and only then are the pages deleted.
 //! After a crash in between, a sample may be stored twice, which reads tolerate, but is never lost.
@@ -9,12 +10,12 @@ use hashbrown::HashMap;
 use model::seam::SeriesData;
 use model::{LogIndex, TenantId, TimeRange};
 
-use super::merge::{has_samples_in_memory, series_in_slot};
+use super::merge::{head_has_unflushed_samples_of_day, lookup_head_series_by_slot};
 use super::space::Reservation;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, format_date};
+use crate::day_file::{DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, format_day_as_date};
 use crate::entry::SlotId;
-use crate::head::{Tombstone, day_of};
+use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::SeriesIndex as _;
 use crate::kv::{Batch, Cursor, Family};
 use crate::page::{PageReader, PageScratch, Precedence, merge_samples_by_precedence};
@@ -23,34 +24,36 @@ use crate::shard::keys::{self, PageKey};
 use crate::shard::read::samples::remove_samples_in_range;
 use crate::shard::{Shard, day_file_key, day_key_ranges};
 
-/// The disk space that writing a day file needs, as a multiple of the file's size. The sorted runs
-/// and the finished file exist at the same time.
+/// The disk space that writing a day file needs, as a multiple of the file's size. The temporary
+/// sorted runs and the finished file exist at the same time.
 const SPACE_FACTOR: u64 = 2;
 
 /// A day whose file is being written.
 #[derive(Debug)]
 pub(super) struct DayRewrite {
     pub(super) day: i64,
-    /// The Raft log index of the last change to the day's data when the rewrite began. `None` if
-    /// only the day file is rewritten and the day's pages in the database are kept.
+    /// The Raft log index of the last change to the day's samples, as of the start of writing its
+    /// day file. `None` if only the existing file is rewritten, without merging in the day's pages
+    /// from the database.
     changed_at: Option<u64>,
     /// The shard's durable log index when the rewrite of the day file began.
     sequence: u64,
-    /// The tombstones that the rewrite applies: those with a log index up to `sequence`.
+    /// The deletions (tombstones) that are applied while the day file is written: those with a Raft
+    /// log index up to `sequence`.
     tombstones: Vec<Tombstone>,
     floors: Arc<SeriesFloors>,
     tenants: Vec<TenantId>,
-    /// A scan of the day's previous file, with the log index up to which that file already has
-    /// deletions applied.
+    /// A scan over the series of the day file that is being replaced, and the Raft log index up to
+    /// which deletions are already applied to that file.
     previous: Option<(SeriesScan, u64)>,
     /// The database key of the next page of samples to read.
     next_page: Option<Vec<u8>>,
-    /// The open pages of the current group of 64 adjacent series. `slots` identifies the series of
-    /// that group that are not written yet, in descending order.
+    /// The open storage pages of the group of 64 adjacent series that is being copied to the day
+    /// file. `slots` lists the series of that group that are not written yet, in descending order.
     pages: Vec<(PageReader<Vec<u8>>, PageScratch)>,
     slots: Vec<SlotId>,
-    /// The tenant, label index and number within that index of each series in the label indexes of
-    /// the day's pages, keyed by the series' storage position.
+    /// Where to find the labels of each series on the day's storage pages, keyed by the series'
+    /// storage position: its tenant, its label index, and its ordinal in that index.
     indexed: HashMap<SlotId, (u32, Arc<LoadedIndex>, u32)>,
     writer: DayWriter,
     space: Reservation,
@@ -58,9 +61,10 @@ pub(super) struct DayRewrite {
 }
 
 impl Shard {
-    /// Starts writing the file of `day`. Returns `None` if `with_pages` is set and samples of the
-    /// day are still in memory, or if other shards have reserved the disk space. Until the rewrite
-    /// ends, no series may be removed from memory and no page of the day may be rewritten.
+    /// Starts writing the file with the samples of `day`, including its pages in the database if
+    /// `with_pages` is set. Returns `None` if that is set and samples of the day are still in
+    /// memory, or if other shards have reserved the needed disk space. Until the file is finished,
+    /// no series may be removed from memory and no page of the day may be rewritten.
     pub(super) fn begin_day_file_rewrite(
         &self,
         day: i64,
@@ -68,7 +72,7 @@ impl Shard {
     ) -> Result<Option<DayRewrite>, StorageError> {
         let state = self.state.read();
         let head = &state.head;
-        if with_pages && has_samples_in_memory(head, day) {
+        if with_pages && head_has_unflushed_samples_of_day(head, day) {
             return Ok(None);
         }
         let changed_at = with_pages.then(|| self.days.log_index_of_last_day_change(day));
@@ -79,7 +83,7 @@ impl Shard {
         drop(state);
 
         let frees_space =
-            !with_pages || tenants.iter().any(|tenant| day < day_of(floors.highest_retention_floor(tenant)));
+            !with_pages || tenants.iter().any(|tenant| day < day_number_of_timestamp(floors.highest_retention_floor(tenant)));
         let space = if frees_space {
             Some(self.compaction.space.create_growable_disk_reservation())
         } else {
@@ -89,7 +93,7 @@ impl Shard {
 
         let mut indexed = HashMap::new();
         for tenant in (0..tenants.len() as u32).filter(|_| with_pages) {
-            let Some(index) = self.label_index_of_day_pages(day, tenant)? else { continue };
+            let Some(index) = self.cached_day_label_index_from_database(day, tenant)? else { continue };
             for (ordinal, (source, slot, _)) in (0..).zip(&index.locations) {
                 indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
             }
@@ -128,8 +132,9 @@ impl DayRewrite {
     ) -> Result<Option<Self>, StorageError> {
         let mut cursor = shard.kv.open_uncached_cursor(Family::Pages);
         let mut work_bytes = 0;
-        // Check for changes to the day only after creating the cursor, so that the cursor cannot
-        // see a page written since the rewrite began.
+        // Create the database cursor first, and only then check that the day's samples are
+        // unchanged. This guarantees that the cursor sees no page written since the day file was
+        // begun.
         if self.has_day_data_changed(shard) {
             return Ok(None);
         }
@@ -156,16 +161,16 @@ impl DayRewrite {
             merge_samples_by_precedence(&parts, &mut data);
             let tenant = self.tenants.get(series.tenant as usize);
             if tenant.is_some_and(|tenant| {
-                self.day < day_of(self.floors.retention_floor_for_series(tenant, &series.labels))
+                self.day < day_number_of_timestamp(self.floors.retention_floor_for_series(tenant, &series.labels))
             }) {
                 self.expired_samples += data.timestamps.len() as u64;
             } else {
                 let bytes = self.writer.add_series(&series, &data)?;
-                self.space.grow_reservation_unless_fixed(SPACE_FACTOR * bytes)?;
+                self.space.reserve_more_disk_space_if_growable(SPACE_FACTOR * bytes)?;
                 work_bytes += bytes;
             }
-            // Also counts each series and its samples as work, because constant and expired series
-            // take time but add almost no bytes.
+            // Count each series and its samples towards this step's byte limit too, because
+            // constant and expired series take time to process but add almost no bytes to the file.
             work_bytes += 64 + data.timestamps.len() as u64 / 4;
         }
         Ok(Some(self))
@@ -254,13 +259,14 @@ impl DayRewrite {
         shard: &Shard,
         (source, slot): SlotId,
     ) -> Result<SeriesIdentity, StorageError> {
-        if let Some((tenant, labels, series_ref)) = series_in_slot(&shard.state.read().head, source, slot) {
+        if let Some((tenant, labels, series_ref)) = lookup_head_series_by_slot(&shard.state.read().head, source, slot) {
             return Ok(SeriesIdentity { tenant, labels, location: (source, slot, series_ref) });
         }
 
-        let name = || format!("index of day {}", format_date(self.day));
-        // A series' labels can be missing after a corrupt shard was salvaged. The label indexes of
-        // other days may still lead to its samples, so fail and keep the pages that hold them.
+        let name = || format!("index of day {}", format_day_as_date(self.day));
+        // A series' labels can be missing from this day's index after a corrupt shard was salvaged.
+        // Queries may still find its samples through the label indexes of other days, so fail
+        // instead of dropping them, which keeps their storage pages.
         let unknown =
             || StorageError::corrupt(name(), format!("slot {slot} of source {source} has no labels"));
         let (tenant, loaded, ordinal) = self.indexed.get(&(source, slot)).ok_or_else(unknown)?;
@@ -285,9 +291,10 @@ impl DayRewrite {
         shard.metrics.day_files_written.inc();
         shard.metrics.expired_samples.inc_by(expired_samples);
         let bytes = record.map_or(0, |record| record.id.size);
-        tracing::info!(shard = %shard.id, day = format_date(day), bytes, expired_samples, "wrote a day file");
+        tracing::info!(shard = %shard.id, day = format_day_as_date(day), bytes, expired_samples, "wrote a day file");
 
-        // Block flushes, so that only the pages that went into the file are deleted.
+        // Block flushes, so that no new storage page of the day appears and is deleted together
+        // with the pages that were copied into the day file.
         let _no_flush = shard.flush_lock.lock();
         let is_unchanged = || changed_at == Some(shard.days.log_index_of_last_day_change(day));
         if !is_unchanged() {
@@ -298,7 +305,7 @@ impl DayRewrite {
         batch.delete_range(Family::Index, from.clone(), key);
         batch.delete_range(Family::Pages, from.clone(), until.clone());
         shard.kv.write(batch)?;
-        shard.compaction.record_deleted_range(from..until, bytes);
+        shard.compaction.record_key_range_of_deleted_pages(from..until, bytes);
 
         {
             // Holding the state lock keeps Raft log entries from adding samples to the day between

@@ -12,11 +12,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::StorageError;
 use crate::codec::decode_checksummed_record;
 use crate::entry::encode_histogram;
-use crate::head::{DAY_MS, Head, day_of};
-use crate::kv::{Family, prefix_end};
+use crate::head::{DAY_MS, Head, day_number_of_timestamp};
+use crate::kv::{Family, key_prefix_exclusive_upper_bound};
 use crate::retention::SeriesFloors;
 use crate::salvage::{describe_database_record, verify_label_index_record, verify_page_decodes};
-use crate::shard::read::selection::{day_range, ranges_overlap};
+use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
 use crate::shard::{Shard, keys, persist};
 
 /// The memory limit in bytes for reading the series of one metric.
@@ -56,8 +56,8 @@ pub struct DigestBuilder {
 
 impl Shard {
     /// Records the days whose samples the log entry at `index` changed: `days`, which received
-    /// samples, and those affected by a new tombstone or retention floor (oldest kept timestamp).
-    /// The tuple holds the tombstone count and the floors from before the entry.
+    /// samples, and those affected by a new tombstone or retention cutoff. The tuple argument holds
+    /// the number of tombstones and the retention cutoffs from before the entry.
     pub(in crate::shard) fn record_days_changed_by_log_entry(
         &self,
         head: &Head,
@@ -70,14 +70,14 @@ impl Shard {
         }
         if let Some(tombstone) = head.tombstones.get(tombstone_count) {
             self.days.record_sample_visibility_change(index, |day| {
-                ranges_overlap(tombstone.range, day_range(day))
+                ranges_overlap(tombstone.range, time_range_of_day(day))
             });
         } else if !Arc::ptr_eq(&head.series_floors, &series_floors) {
             self.days.record_sample_visibility_change(index, |day| {
                 series_floors.expired_series_may_differ_on_day(&head.series_floors, day)
             });
         } else if head.floor != floor {
-            let between = day_of(head.floor.min(floor))..=day_of(head.floor.max(floor));
+            let between = day_number_of_timestamp(head.floor.min(floor))..=day_number_of_timestamp(head.floor.max(floor));
             self.days.record_sample_visibility_change(index, |day| between.contains(&day));
         }
     }
@@ -105,7 +105,7 @@ impl Shard {
         if from.is_none() && !day.is_some_and(|day| self.is_fully_in_day_file(day)) {
             // Evict cached blocks, or frequently read data would never be checked on disk and its
             // corruption would only show at the next start.
-            let until = prefix_end(&prefix).unwrap_or_else(|| vec![0xff; 10]);
+            let until = key_prefix_exclusive_upper_bound(&prefix).unwrap_or_else(|| vec![0xff; 10]);
             families.iter().try_for_each(|family| self.kv.evict_from_caches(*family, &prefix, &until))?;
         }
 
@@ -161,7 +161,7 @@ impl Shard {
     }
 
     /// Starts computing the digest of a day.
-    pub fn begin_day_digest(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
+    pub fn begin_hashing_samples_of_day(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
         let from = self.days.log_index_of_last_day_change(day);
         let tenants = self.state.read().head.tenants.clone();
         let mut remaining_metrics = Vec::new();
@@ -176,7 +176,7 @@ impl Shard {
 
     /// Adds further metrics to the digest until about `max_samples` are read. Returns the number of
     /// samples read, or 0 when no metric is left.
-    pub fn hash_next_metrics_into_digest(
+    pub fn hash_next_metrics_into_day_digest(
         self: &Arc<Self>,
         builder: &mut DigestBuilder,
         max_samples: u64,
@@ -205,8 +205,8 @@ impl Shard {
                 builder.hash = builder.hash.wrapping_add(xxh3_64(&bytes));
             }
 
-            // Each metric counts as one more sample, so that a metric without samples does not make
-            // this return 0, which means that the digest is complete.
+            // Count one extra sample per metric. Otherwise a metric without samples could make this
+            // function return 0, which tells the caller that all metrics are hashed.
             samples += 1;
         }
         Ok(samples)
@@ -221,8 +221,8 @@ impl Shard {
         )
     }
 
-    /// Extends the validity of `digest` to the current log index. Returns `None` if the day has
-    /// changed since.
+    /// Marks `digest`, the hash of a day's samples, as valid up to the current Raft log index.
+    /// Returns `None` if the day's samples have changed since it was computed.
     pub fn revalidate_day_digest(&self, day: i64, digest: Digest) -> Option<Digest> {
         // Holding the state lock keeps log entries from being applied between reading the day's
         // last change and the current index.
@@ -243,7 +243,7 @@ impl Shard {
         Ok(SelectRequest {
             tenant: tenant.clone(),
             matchers: vec![matcher],
-            range: day_range(day),
+            range: time_range_of_day(day),
             budget: QueryBudget::new(MAX_METRIC_MEMORY),
         })
     }
@@ -277,12 +277,12 @@ mod tests {
     use crate::shard::tests::{Node, SERIES, START, build_shard_write_batch};
 
     fn compute_day_digest(shard: &Arc<Shard>, day: i64) -> Option<Digest> {
-        let mut builder = shard.begin_day_digest(day).unwrap();
-        while shard.hash_next_metrics_into_digest(&mut builder, 1000).unwrap() > 0 {}
+        let mut builder = shard.begin_hashing_samples_of_day(day).unwrap();
+        while shard.hash_next_metrics_into_day_digest(&mut builder, 1000).unwrap() > 0 {}
         shard.finish_day_digest(&builder)
     }
 
-    fn node_with_samples(flush_every: i64) -> Node {
+    fn build_test_node_with_flushed_samples(flush_every: i64) -> Node {
         let mut node = Node::new();
         for step in 0..150_i64 {
             let timestamp = START + step * 1_000_000;
@@ -311,9 +311,9 @@ mod tests {
 
     #[test]
     fn day_digest_is_independent_of_page_boundaries() {
-        let a = node_with_samples(7);
-        let mut b = node_with_samples(40);
-        let day = day_of(START) + 1;
+        let a = build_test_node_with_flushed_samples(7);
+        let mut b = build_test_node_with_flushed_samples(40);
+        let day = day_number_of_timestamp(START) + 1;
         let digest_a = compute_day_digest(&a.shard, day).unwrap();
         let digest_b = compute_day_digest(&b.shard, day).unwrap();
         assert_eq!(digest_a.hash, digest_b.hash);
@@ -334,13 +334,13 @@ mod tests {
 
     #[test]
     fn scrub_reads_all_records_and_names_the_corrupt_one() {
-        let node = node_with_samples(20);
-        let day = day_of(START) + 1;
+        let node = build_test_node_with_flushed_samples(20);
+        let day = day_number_of_timestamp(START) + 1;
         assert!(verify_all_checksums(&node.shard, Some(day)).unwrap() > 1000);
         assert!(verify_all_checksums(&node.shard, None).unwrap() > 1000);
         assert_eq!(node.shard.first_corruption_message(), None);
 
-        let key = node.kv.list_keys(Family::Pages).into_iter().find(|key| keys::day_of_key(key) == Some(day));
+        let key = node.kv.list_keys(Family::Pages).into_iter().find(|key| keys::day_of_database_key(key) == Some(day));
         node.kv.corrupt_value(Family::Pages, &key.unwrap(), |value| *value.last_mut().unwrap() ^= 1);
         let error = verify_all_checksums(&node.shard, Some(day)).unwrap_err().to_string();
         assert!(error.contains(&format!("page of day {day}")), "{error}");

@@ -22,7 +22,7 @@ pub(crate) struct SharedCompaction {
 }
 
 impl SharedCompaction {
-    pub(super) fn record_deleted_range(&self, keys: Range<Vec<u8>>, bytes: u64) {
+    pub(super) fn record_key_range_of_deleted_pages(&self, keys: Range<Vec<u8>>, bytes: u64) {
         let mut deleted = self.deleted.lock();
         *deleted = Some(match deleted.take() {
             Some((range, sum)) => (range.start.min(keys.start)..range.end.max(keys.end), sum + bytes),
@@ -45,6 +45,6 @@ impl SharedCompaction {
         let compacted = [Family::Pages, Family::Index]
             .into_iter()
             .try_for_each(|family| kv.compact_range(family, &keys.start, &keys.end));
-        compacted.inspect_err(|_| self.record_deleted_range(keys, bytes))
+        compacted.inspect_err(|_| self.record_key_range_of_deleted_pages(keys, bytes))
     }
 }

@@ -70,9 +70,9 @@ impl DiskSpace {
 }
 
 impl Reservation {
-    /// Grows an on-demand reservation by `bytes` that are about to be written. Fails if the disk
-    /// lacks the space. A fixed reservation is unchanged.
-    pub(super) fn grow_reservation_unless_fixed(&mut self, bytes: u64) -> Result<(), StorageError> {
+    /// Reserves disk space for `bytes` that are about to be written, if this reservation grows on
+    /// demand; one of fixed size is unchanged. Fails if the disk lacks the space.
+    pub(super) fn reserve_more_disk_space_if_growable(&mut self, bytes: u64) -> Result<(), StorageError> {
         if !self.is_on_demand {
             return Ok(());
         }

@@ -1,6 +1,7 @@
-//! Removes evicted series from memory, once all their samples are on stored pages and each day with samples has an index
-//! that lists them. The current day has no index yet; if many series wait for one, it gets an index of only those series,
-//! and queries also use the head.
+//! Removes evicted (inactive) series from memory, once all their samples are on stored pages and
+//! each day with samples has a label index that lists them. The current day has no label index yet;
+//! if many series wait for one, it gets an index of only those series, and queries combine it with
+//! the head.
 //!
 //! This is not part of the replicated state: which series a replica still has in memory does not
 //! affect how log entries are applied, because the newest sample of each series is kept.
@@ -12,10 +13,10 @@ use hashbrown::{HashMap, HashSet};
 use model::Labels;
 use roaring::RoaringBitmap;
 
-use super::merge::{LocatedSeries, put_day_index};
+use super::merge::{LocatedSeries, add_day_label_index_to_batch};
 use crate::StorageError;
 use crate::codec::encode_checksummed_record;
-use crate::head::day_of;
+use crate::head::day_number_of_timestamp;
 use crate::head::source::{NO_SERIES, Source};
 use crate::head::sources::Sources;
 use crate::index::SeriesIndex;
@@ -26,8 +27,9 @@ use crate::shard::{PageKey, SERIES_PER_LOCK, Shard, State, keys};
 
 /// The maximum number of series removed from memory in one step.
 const MAX_UNLOADS_PER_STEP: usize = 10_000;
-/// The minimum number of evicted series that must be waiting to leave memory before a day that has
-/// no day file yet gets a label index early.
+/// The minimum number of evicted series waiting to be removed from memory for which a label index
+/// is written early, before the day is complete. A series can leave memory only once such an index
+/// lists it.
 const MIN_SERIES_FOR_EARLY_INDEX: usize = 1000;
 /// How long the removal of evicted series waits for queries to release the selection lock.
 const SELECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
@@ -43,7 +45,8 @@ struct IdleSeries {
 }
 
 impl Shard {
-    /// Removes evicted series from memory. Returns whether more may be ready for removal.
+    /// Removes evicted (inactive) series from memory. Returns whether more may be ready for
+    /// removal.
     pub(in crate::shard) fn unload_evicted_series(&self) -> Result<bool, StorageError> {
         let idle = self.evicted_series_without_head_samples();
         let oldest_live = self.days.unsealed_days().first().copied().unwrap_or(i64::MAX);
@@ -66,10 +69,11 @@ impl Shard {
         Ok(false)
     }
 
-    /// Removes from the head the retired sources (one per target) that have no data left in memory.
+    /// Removes from the head the entries of retired targets (those whose series are all evicted)
+    /// that have no data left in memory.
     pub(super) fn remove_retired_targets_from_head(&self) -> Result<(), StorageError> {
-        // If a target's source is unchanged since the last flush, its retirement is durable, so no
-        // replayed log entry refers to it.
+        // Remove only targets that are unchanged since the last flush. Their retirement is then on
+        // disk, so no Raft log entry that is replayed after a crash refers to them.
         let removable = |sources: &Sources| -> Vec<u32> {
             sources
                 .retired
@@ -108,7 +112,7 @@ impl Shard {
             return idle;
         }
 
-        let unfinalized = series_with_unfinalized_eviction(&state);
+        let unfinalized = evicted_series_still_referable_by_log_entries(&state);
         for (id, source) in head.sources.iter_with_ids().filter(|(_, source)| source.n_evicted > 0) {
             let Some(oldest) = oldest_unflushed_timestamp(source) else { continue };
             for (slot, slot_state) in (0u32..).zip(&source.slots) {
@@ -121,7 +125,7 @@ impl Shard {
                         source: id,
                         slot,
                         sid: slot_state.series,
-                        day: day_of(slot_state.last_timestamp),
+                        day: day_number_of_timestamp(slot_state.last_timestamp),
                     });
                 }
             }
@@ -138,7 +142,7 @@ impl Shard {
             return Ok(true);
         };
         let mut guard = self.state.write();
-        let unfinalized = series_with_unfinalized_eviction(&guard);
+        let unfinalized = evicted_series_still_referable_by_log_entries(&guard);
         let head = &mut guard.head;
 
         let mut removed_by_tenant: HashMap<u32, RoaringBitmap> = HashMap::new();
@@ -147,10 +151,10 @@ impl Shard {
             let source = &mut head.sources[idle.source];
             let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_unflushed_timestamp(source));
             let slot = &mut source.slots[idle.slot as usize];
-            // Check again that the series is idle, because a write that was planned before its
-            // eviction may have been applied since the idle series were listed.
+            // Check again that the series has no samples in memory: a Raft log entry that was built
+            // before its eviction may have added one since the idle series were listed.
             let is_unchanged = slot.series == idle.sid
-                && day_of(slot.last_timestamp) == idle.day
+                && day_number_of_timestamp(slot.last_timestamp) == idle.day
                 && !unfinalized.contains(idle.sid);
             if !is_unchanged || oldest.is_none_or(|oldest| slot.last_timestamp >= oldest) {
                 continue;
@@ -210,7 +214,7 @@ impl Shard {
                         series.push((labels, location));
                     }
                 })?;
-                put_day_index(self.id, day, tenant, series, &mut batch)?;
+                add_day_label_index_to_batch(self.id, day, tenant, series, &mut batch)?;
             }
             for (part, text) in [(PART_SEALED, &b"sealed"[..]), (PART_REVIVED, b"revived")] {
                 batch.put(
@@ -227,9 +231,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Removes the series that no longer have a page on `day` from its indexes. Called after
-    /// deleted samples were removed.
-    pub(in crate::shard) fn prune_day_index(&self, day: i64) -> Result<(), StorageError> {
+    /// Removes the series that have no stored samples left on `day` from that day's label indexes.
+    /// Called after deleted samples were purged.
+    pub(in crate::shard) fn remove_deleted_series_from_day_index(&self, day: i64) -> Result<(), StorageError> {
         if !self.days.stored.read().get(&day).is_some_and(|stored| stored.has_page_index) {
             return Ok(());
         }
@@ -251,8 +255,8 @@ impl Shard {
             },
         )?;
         if has_corrupt_page {
-            // The corrupt page's series must stay in the index, so that queries for them report the
-            // corruption.
+            // A storage page is corrupt, so its series are unknown. Leave the label index
+            // unchanged, so that queries for those series report the corruption.
             return Ok(());
         }
 
@@ -268,7 +272,7 @@ impl Shard {
                 }
             })?;
             if any_removed {
-                put_day_index(self.id, day, tenant, kept, &mut batch)?;
+                add_day_label_index_to_batch(self.id, day, tenant, kept, &mut batch)?;
             }
         }
 
@@ -292,12 +296,12 @@ impl Shard {
             for_each_key_with_prefix(
                 &*self.kv,
                 Family::Pages,
-                &keys::slot_group_page_key_prefix(day, self.id, source, group),
+                &keys::page_key_prefix_for_series_group(day, self.id, source, group),
                 |_, value| {
                     match PageReader::open(value) {
                         Ok(page) => slots.extend(page.iter_series().map(|series| series.slot)),
-                        // The corrupt page's series must be indexed, so that queries for them report
-                        // the corruption.
+                        // The storage page is corrupt, so assume that it holds every series of its
+                        // group. They then get indexed, and queries for them report the corruption.
                         Err(_) => slots.extend(group_series.iter().map(|series| series.slot)),
                     }
                     Ok(())
@@ -308,15 +312,15 @@ impl Shard {
         Ok(found)
     }
 
-    /// Calls `visit` with the labels and location of each series in the page index of a day and
-    /// tenant.
+    /// Calls `visit` with the labels and storage location of each series in a tenant's label index
+    /// of the storage pages of `day`.
     pub(in crate::shard) fn visit_indexed_series(
         &self,
         day: i64,
         tenant: u32,
         mut visit: impl FnMut(Labels, (u32, u32, u64)),
     ) -> Result<(), StorageError> {
-        let Some(loaded) = self.label_index_of_day_pages(day, tenant)? else { return Ok(()) };
+        let Some(loaded) = self.cached_day_label_index_from_database(day, tenant)? else { return Ok(()) };
         let ordinals = loaded.index.all_series().into_owned();
         let visited = loaded.index.visit_labels(&ordinals, &mut |ordinal, labels| {
             if let Some(location) = loaded.locations.get(ordinal as usize).copied() {
@@ -328,9 +332,9 @@ impl Shard {
     }
 }
 
-/// Returns the oldest timestamp of a target's samples that may not be flushed to disk yet. Returns
-/// `None` if out-of-order samples or closed tiles (samples waiting to be sealed into chunks) make
-/// it unknown.
+/// Returns the oldest timestamp among a target's samples that may not be flushed to disk yet.
+/// Returns `None` (unknown) if the target has unflushed out-of-order samples, or closed buffers of
+/// samples (tiles) that are not encoded into pages yet.
 fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
     if source.out_of_order.is_some() || !source.closed.is_empty() {
         return None;
@@ -340,10 +344,10 @@ fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
     Some(source.sealed.iter().map(|page| page.min_time).fold(oldest_in_tile, i64::min))
 }
 
-/// Returns the series whose eviction from the head is not flushed yet, or was flushed before a log
-/// entry finalized it. Replayed log entries, and those built before the eviction, may still refer
-/// to these series.
-fn series_with_unfinalized_eviction(state: &State) -> RoaringBitmap {
+/// Returns the evicted series that a Raft log entry may still refer to, because the entry is
+/// replayed or was built before the eviction. These are the series whose eviction is not flushed
+/// yet, or was flushed before a log entry finalized it.
+fn evicted_series_still_referable_by_log_entries(state: &State) -> RoaringBitmap {
     let series = &state.head.series;
     let changed = state.head.changes.series.iter().copied().filter(|sid| series.is_evicted(*sid));
     changed.chain(state.unfinalized_evictions.iter().copied()).collect()

@@ -22,7 +22,7 @@ impl Head {
     /// marker) or idle. It is idle if it was last written at or before `since` (ms).
     fn classify_series_activity(&self, (source_id, slot): (u32, u32), since: i64) -> Activity {
         let source = &self.sources[source_id];
-        if self.last_write_time(source_id, slot as usize) <= since
+        if self.series_last_write_time(source_id, slot as usize) <= since
             || source.slots_with_newest_deleted.contains(&slot)
         {
             Activity::Idle
@@ -99,7 +99,7 @@ impl Shard {
 
     /// Returns the labels and the newest timestamp of each series that has ended or was last
     /// written at or before `since` (ms), and `None` for active and unknown series.
-    pub fn inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
+    pub fn labels_and_last_timestamp_of_inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
         let mut found = Vec::with_capacity(refs.len());
         for chunk in refs.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
@@ -141,7 +141,7 @@ impl Shard {
     /// while their target is down, since they are about to return. Series whose target labels
     /// differ from those of their `up`, as with `honor_labels`, are active if `was_failed_scrape`
     /// holds for the time of their staleness markers.
-    pub fn visit_series_activity(
+    pub fn visit_series_with_labels_if_active(
         &self,
         tenant: &TenantId,
         (since, next_ref): (i64, u64),
@@ -157,8 +157,8 @@ impl Shard {
             (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
 
-        // The head stores the series of a large target in several groups (sources) with the same
-        // key, and `up` is in only one of them.
+        // Collect whether each target is down across all its sources (groups of series in the
+        // head): a large target has several with the same key, and `up` is in only one of them.
         let mut is_down = HashMap::new();
         let mut ended = Vec::new();
         for id in sources {
@@ -167,7 +167,7 @@ impl Shard {
             inactive.into_iter().for_each(|reference| visit(reference, None));
 
             let index = index.read_lock_index();
-            let mut labels_of = index.label_reader(Some(names));
+            let mut labels_of = index.series_labels_lookup_fn(Some(names));
             for (reference, sid, is_zero) in active {
                 let labels = labels_of(sid);
                 if labels.metric_name() == "up" {
@@ -188,7 +188,7 @@ impl Shard {
         for (key, ended_at, series) in ended {
             let is_down = is_down.get(&key).copied().unwrap_or_else(|| was_failed_scrape(ended_at));
             let index = index.read_lock_index();
-            let mut labels_of = index.label_reader(Some(names));
+            let mut labels_of = index.series_labels_lookup_fn(Some(names));
             series.into_iter().for_each(|(reference, sid)| visit(reference, is_down.then(|| labels_of(sid))));
         }
     }
@@ -200,7 +200,7 @@ impl Shard {
     }
 
     /// Returns the indexes of the metadata `entries` that the shard has not stored yet.
-    pub fn find_unstored_metadata(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
+    pub fn find_metric_metadata_not_yet_stored(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
         let head = &self.state.read().head;
         let tenant = head.find_tenant(tenant.as_str());
         let is_stored =

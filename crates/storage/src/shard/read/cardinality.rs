@@ -7,13 +7,13 @@ use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
-    locate_head_series_samples, may_have_deleted_samples, series_id_chunks,
+    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, time_range_of_day, is_day_within_range,
+    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, split_series_ids_into_batches,
 };
-use crate::head::{Head, day_of};
+use crate::head::{Head, day_number_of_timestamp};
 use crate::index::{LabelTable, SeriesIndex as _};
 use crate::shard::Shard;
-use crate::shard::compact::merge::has_samples_in_memory;
+use crate::shard::compact::merge::head_has_unflushed_samples_of_day;
 
 /// A callback that receives a series' row in the label table, and a function that returns the
 /// approximate size of its samples in bytes. That function may read from disk.
@@ -35,7 +35,7 @@ impl Shard {
         let selection = self.selection_lock.read();
         let (range, tombstones, floors) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
-            (clip_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
+            (clip_time_range_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
         };
 
         let (table, candidates) = self.find_candidate_series(request, range)?;
@@ -45,8 +45,8 @@ impl Shard {
 
         let start = range.after.saturating_add(1);
         let has_floors = floors.highest_retention_floor(&request.tenant) > start;
-        // A series can be in several indexes, and twice in one index if it was evicted and created
-        // again.
+        // Deduplicate the series: one can be in the label indexes of several days, and twice in one
+        // index if it was evicted from the head and created again.
         let mut seen = HashSet::with_capacity(candidates.len());
         let mut uncertain = Vec::new();
         for (row_index, (location, had_sample)) in candidates.into_iter().enumerate() {
@@ -94,7 +94,7 @@ impl Shard {
     ) -> Result<(LabelTable, Vec<Candidate>), Failure> {
         let mut table = LabelTable::default();
         let mut candidates = Vec::new();
-        let to_failure = |e| corrupt_index_failure(&e);
+        let to_failure = |e| corrupt_label_index_error(&e);
         let (index, needs_head) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
             (head.tenant_label_index(&request.tenant), !self.is_sealed_day(head, range))
@@ -103,8 +103,8 @@ impl Shard {
 
         if needs_head {
             let ids = index.read_lock_index().select_series(&request.matchers).map_err(to_failure)?;
-            for chunk in series_id_chunks(&ids) {
-                let located = locate_head_series_samples(
+            for chunk in split_series_ids_into_batches(&ids) {
+                let located = locate_head_series_and_check_samples_in_range(
                     &self.lock_state_unless_reads_blocked()?.head,
                     chunk.iter().copied(),
                     range,
@@ -134,7 +134,7 @@ impl Shard {
 
     /// Returns whether `range` is exactly one day that has no samples outside its day file.
     fn is_sealed_day(&self, head: &Head, range: TimeRange) -> bool {
-        let day = day_of(range.until);
-        range == day_range(day) && !self.days.get(day).has_pages && !has_samples_in_memory(head, day)
+        let day = day_number_of_timestamp(range.until);
+        range == time_range_of_day(day) && !self.days.get(day).has_pages && !head_has_unflushed_samples_of_day(head, day)
     }
 }

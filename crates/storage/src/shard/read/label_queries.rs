@@ -1,4 +1,4 @@
-//! Label names and values of the series that have samples in a range.
+//! Looks up the label names and values of the series that have samples in a time range.
 //!
 //! One series with samples is enough to include a name or value. The newest series of an index
 //! usually has samples, so the work is proportional to the result. The other series are checked
@@ -11,10 +11,10 @@ use model::{Failure, StringSet, TimeRange};
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
-    locate_head_series_samples, may_have_deleted_samples, sample_presence_in_range,
+    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, time_range_of_day, is_day_within_range,
+    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, check_head_series_has_samples_in_range,
 };
-use crate::head::{Tombstone, day_of};
+use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
 use crate::retention::SeriesFloors;
 use crate::shard::day_index::DayIndex;
@@ -32,8 +32,8 @@ struct LabelSearch<'a> {
     head_index: Arc<SharedIndex>,
     range: TimeRange,
     tombstones: Arc<Vec<Tombstone>>,
-    /// The oldest retained timestamps of series under retention rules, if samples in the range may
-    /// have expired.
+    /// The oldest retained timestamps of the series that per-series retention rules apply to. Set
+    /// only if samples in the queried range may have expired.
     floors: Option<Arc<SeriesFloors>>,
     /// Whether every head series has samples in the range. This holds for an unbounded range unless
     /// samples were deleted.
@@ -68,7 +68,7 @@ impl Shard {
     }
 
     /// Adds to `found` the label names or values of the matching series that have samples in the
-    /// range. Implements [`model::seam::SeriesSource::add_label_names_or_values`].
+    /// range. Implements [`model::seam::SeriesSource::collect_label_names_or_values_into`].
     pub(in crate::shard) fn collect_label_names_or_values(
         &self,
         request: &SelectRequest,
@@ -79,7 +79,7 @@ impl Shard {
         let search = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
             let Some((tenant, head_index)) = head.tenant_label_index(&request.tenant) else { return Ok(()) };
-            let range = clip_to_retention(head, request.range);
+            let range = clip_time_range_to_retention(head, request.range);
             let tombstones = Arc::clone(&head.tombstones);
             let floors = (head.series_floors.highest_retention_floor(&request.tenant)
                 > range.after.saturating_add(1))
@@ -109,8 +109,9 @@ impl Shard {
                 .try_for_each(|sealed| search.collect_from_label_index(&Index::Day(day, sealed), found))
         };
 
-        // Decide whether the head must be searched before listing the days that have a label index,
-        // because a day's file and index may be written between the two steps.
+        // Decide whether the head must be searched, and only then list the days that have a label
+        // index. In the reverse order, a day whose file and index are written between the two steps
+        // would be missed.
         let needs_head = !self.is_range_covered_by_day_indexes(search.range);
         // Searching the head and partly covered days may require reading samples, so search them
         // last, when most label names or values have already been found.
@@ -128,10 +129,11 @@ impl Shard {
     /// Returns whether the indexes of sealed days list every series with samples in `range`, so
     /// that the head can be skipped.
     fn is_range_covered_by_day_indexes(&self, range: TimeRange) -> bool {
-        let first = day_of(range.after.saturating_add(1));
-        let last = day_of(range.until);
+        let first = day_number_of_timestamp(range.after.saturating_add(1));
+        let last = day_number_of_timestamp(range.until);
         let stored = self.days.stored.read();
-        // A day that is not stored on disk may still have samples in memory.
+        // Every day of the range must be stored and sealed, because any other day may still have
+        // samples in the head.
         last.saturating_sub(first) < stored.len() as i64
             && (first..=last).all(|day| stored.get(&day).is_some_and(|day| day.is_sealed))
     }
@@ -200,11 +202,12 @@ impl LabelSearch<'_> {
             Index::Head => query(&*self.head_index.read_lock_index_with_query_budget(&self.request.budget)?),
             Index::Day(_, sealed) => query(sealed.label_index()),
         };
-        result.map_err(|error| corrupt_index_failure(&error))
+        result.map_err(|error| corrupt_label_index_error(&error))
     }
 
-    /// Sets `has_samples` for each label name or value that has a candidate series with samples. A
-    /// candidate is an index into `has_samples` and a series ordinal.
+    /// Sets `has_samples` for each label name or value for which one of the `candidates` has
+    /// samples. Each candidate pairs the position of the name or value in `has_samples` with the
+    /// ordinal of a series in `index`.
     fn mark_labels_with_samples(
         &self,
         index: &Index,
@@ -231,7 +234,7 @@ impl LabelSearch<'_> {
                 let head = &self.shard.lock_state_unless_reads_blocked()?.head;
                 for ((term_index, id), (location, presence)) in candidates
                     .iter()
-                    .zip(locate_head_series_samples(head, candidates.iter().map(|(_, id)| *id), self.range))
+                    .zip(locate_head_series_and_check_samples_in_range(head, candidates.iter().map(|(_, id)| *id), self.range))
                 {
                     if let Some(floors) = &self.floors {
                         let floor =
@@ -241,7 +244,7 @@ impl LabelSearch<'_> {
                         record(
                             *term_index,
                             location,
-                            sample_presence_in_range(head, location, retained),
+                            check_head_series_has_samples_in_range(head, location, retained),
                             retained,
                         );
                     } else {
@@ -263,7 +266,7 @@ impl LabelSearch<'_> {
                         *term_index,
                         SampleLocation { source, slot, reference },
                         presence,
-                        day_range(*day),
+                        time_range_of_day(*day),
                     );
                 }
             }

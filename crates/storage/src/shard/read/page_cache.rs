@@ -44,10 +44,11 @@ pub(crate) struct PageCache(Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbro
 /// The cached storage pages of one page group (64 adjacent series of one target) on one day.
 #[derive(Debug)]
 struct CachedPages {
-    /// The store's page version before these pages were read, used to detect later writes.
+    /// The store's version counter for page writes, taken before these cached pages were read. It
+    /// reveals later writes, which make them outdated.
     version: u64,
-    /// The time range that these pages cover completely: no other page of the group has samples in
-    /// it.
+    /// The time range for which the cache entry is complete: no uncached storage page of the same
+    /// series has samples in it.
     covered_range: TimeRange,
     /// The bit mask of the page group's 64 series that the cached pages contain.
     slots: u64,
@@ -89,13 +90,14 @@ pub(in crate::shard) struct StoredPages<'a> {
     spans: Arc<Spans>,
     version: u64,
     cursor: Box<dyn Cursor + 'a>,
-    /// The key prefix of the page group that the database cursor has just moved past.
+    /// The key prefix of the page group (64 series of one target) whose storage pages the database
+    /// cursor has just moved past.
     last_group_prefix: Option<Vec<u8>>,
 }
 
 impl<'a> StoredPages<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, spans: Arc<Spans>) -> Self {
-        let version = shard.kv.page_version_tracker().current_page_write_version();
+        let version = shard.kv.storage_page_write_versions().current_page_write_version();
         // Bypass the database's block cache: the pages are cached here, and would otherwise take
         // twice the memory.
         Self {
@@ -121,14 +123,14 @@ impl<'a> StoredPages<'a> {
         let shard = self.shard;
         let version = self.version;
         let key = (day, shard.id.0, group);
-        let prefix = keys::slot_group_page_key_prefix(day, shard.id, group.0, group.1);
+        let prefix = keys::page_key_prefix_for_series_group(day, shard.id, group.0, group.1);
         let is_usable = |cached: &CachedPages| {
             cached.covered_range.after <= range.after
                 && range.until <= cached.covered_range.until
                 && slots & !cached.slots == 0
                 && shard
                     .kv
-                    .page_version_tracker()
+                    .storage_page_write_versions()
                     .is_page_unchanged_since(&prefix, cached.version.min(version))
         };
 
@@ -141,7 +143,7 @@ impl<'a> StoredPages<'a> {
                     return Ok(());
                 };
                 budget.fail_if_blocking_is_forbidden()?;
-                let slots = choose_series_slots_to_cache(slots, cached.map(|cached| cached.slots));
+                let slots = choose_series_mask_for_page_cache(slots, cached.map(|cached| cached.slots));
                 let loaded = Arc::new(self.read_page_group_from_database(
                     prefix,
                     (min_time, skipped_until),
@@ -153,16 +155,17 @@ impl<'a> StoredPages<'a> {
             }
         };
 
-        // Count the pages before visiting them, so that the CPU cache misses for the different
-        // pages overlap.
+        // Count the storage pages in a separate pass before visiting them: that pass touches all of
+        // them in quick succession, so their CPU cache misses overlap.
         let wanted = entry.pages.iter().filter(|page| page.overlaps_time_range(range));
         budget.charge_shared_thread_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
         wanted.for_each(visit);
         Ok(())
     }
 
-    /// Reads from the database the pages with the key `prefix` that begin at `min_time` or later.
-    /// The group's earlier pages have no samples after `skipped_until`.
+    /// Reads from the database the storage pages of one page group (64 series of one target) that
+    /// have the key `prefix` and begin at `min_time` or later. The caller guarantees that earlier
+    /// pages have no samples after `skipped_until`.
     fn read_page_group_from_database(
         &mut self,
         prefix: Vec<u8>,
@@ -175,7 +178,7 @@ impl<'a> StoredPages<'a> {
 
         // Seek only if necessary: a seek takes longer than reading a small page group, and the
         // database cursor is often already at the next wanted group.
-        let seek_key = keys::page_seek_key(&prefix, false, min_time);
+        let seek_key = keys::storage_page_seek_key(&prefix, false, min_time);
         let is_ahead = self.last_group_prefix.take().is_some_and(|last_prefix| last_prefix < prefix);
         if !is_ahead || self.cursor.current_key_and_value().is_some_and(|(key, _)| key < &seek_key[..]) {
             self.cursor.seek(&seek_key);
@@ -192,7 +195,7 @@ impl<'a> StoredPages<'a> {
             } else if page_key.min_time > range.until {
                 covered_range.until = covered_range.until.min(page_key.min_time - 1);
                 if !page_key.is_out_of_order {
-                    self.cursor.seek(&keys::page_seek_key(&prefix, true, min_time));
+                    self.cursor.seek(&keys::storage_page_seek_key(&prefix, true, min_time));
                     continue;
                 }
             } else {
@@ -214,10 +217,10 @@ impl<'a> StoredPages<'a> {
     }
 }
 
-/// Returns the bit mask of the series of a page group to cache, given the `wanted` ones and those
-/// `cached` so far. Once a query wants other series than the previous one, the whole group is
-/// cached; otherwise each panel of a dashboard would read the group again.
-fn choose_series_slots_to_cache(wanted: u64, cached: Option<u64>) -> u64 {
+/// Returns the bit mask of the series to cache out of a page group (64 series of one target), given
+/// the `wanted` ones and those `cached` so far. Once a query wants other series than the previous
+/// one, the whole group is cached; otherwise each panel of a dashboard would read the group again.
+fn choose_series_mask_for_page_cache(wanted: u64, cached: Option<u64>) -> u64 {
     let slots = cached.unwrap_or(wanted);
     if wanted & !slots == 0 && slots.count_ones() <= MAX_EXCERPT_SERIES { slots } else { ALL_SLOTS }
 }

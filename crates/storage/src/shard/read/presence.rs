@@ -11,7 +11,7 @@ use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
-use super::selection::{SampleLocation, SelectedSeries, corrupt_index_failure};
+use super::selection::{SampleLocation, SelectedSeries, corrupt_label_index_error};
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
@@ -75,11 +75,11 @@ impl Shard {
         else {
             return Ok(Digest::default());
         };
-        let mut digest = index.read_lock_index().label_digest().map_err(|e| corrupt_index_failure(&e))?;
+        let mut digest = index.read_lock_index().label_digest().map_err(|e| corrupt_label_index_error(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check_cancellation_and_limits()?;
             for sealed in self.label_indexes_of_day(day, tenant)? {
-                digest.merge(sealed.label_index().label_digest().map_err(|e| corrupt_index_failure(&e))?);
+                digest.merge(sealed.label_index().label_digest().map_err(|e| corrupt_label_index_error(&e))?);
             }
         }
         Ok(digest)

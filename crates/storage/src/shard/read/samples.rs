@@ -1,5 +1,6 @@
-//! Reads the samples of a series: joins day files and stored pages with the sealed pages, the open tile and the out-of-order
-//! rows in memory. The first value at a timestamp wins.
+//! Reads the samples of a series by merging those on disk (day files and storage pages) with those
+//! in memory (encoded pages, the buffer of recent samples, and out-of-order samples). The first
+//! value at a timestamp wins.
 //!
 //! The in-memory data is captured under one short lock when the select begins, and the disk is read afterwards. Data that a
 //! flush or a new day file moves meanwhile is therefore seen twice, never missed, and the join deduplicates it.
@@ -11,18 +12,18 @@ use model::seam::{QueryBudget, SelectRequest, SeriesData, Windows};
 use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
 use super::page_cache::StoredPages;
-use super::selection::{SampleLocation, clip_to_retention, day_range, ranges_overlap};
+use super::selection::{SampleLocation, clip_time_range_to_retention, time_range_of_day, ranges_overlap};
 use crate::day_file::{DayFile, DayReader};
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageScratch, Precedence, SharedPage, merge_samples_by_precedence, series_slot_bitmask};
+use crate::page::{PageScratch, Precedence, SharedPage, merge_samples_by_precedence, page_bitmask_for_series_slot};
 use crate::shard::Shard;
 
-/// A group of 64 series that share pages, as `(source, group)`, with the bit mask of the series to
-/// read from it. A source is the series of one target.
+/// Identifies a group of 64 series that are stored in the same pages, as
+/// `(target's source id, group number)`, with a bit mask of the series to read from it.
 type GroupSlots = ((u32, u32), u64);
 
 /// A snapshot of the in-memory samples of a source (the series of one target).
@@ -35,15 +36,15 @@ struct SourceSnapshot {
     sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
     out_of_order: Option<Arc<OutOfOrderSamples>>,
-    /// The out-of-order samples sorted by series slot and time. Of duplicates, only the one with
-    /// the lowest sequence number is kept. Built when this snapshot is first read.
+    /// The out-of-order samples, sorted by series and time. Of duplicates, only the one with the
+    /// lowest Raft log index is kept. Built when this snapshot is first read.
     sorted_out_of_order: Vec<OutOfOrderSample>,
 }
 
 impl SourceSnapshot {
     /// Takes a snapshot of the in-memory samples of `source` (the series of one target). Of its
-    /// encoded pages, keeps only those that belong to `groups` (sorted ascending) and overlap
-    /// `range`.
+    /// encoded storage pages, keeps only those that overlap `range` and hold one of the 64-series
+    /// groups in `groups`, which must be sorted.
     fn capture_in_memory_samples(source: &Source, groups: &[GroupSlots], range: TimeRange) -> Self {
         let is_wanted = |page: &&SealedPage| {
             page.min_time <= range.until
@@ -68,11 +69,11 @@ impl SourceSnapshot {
     /// Returns the samples of the closed and open tiles (buffers not yet encoded into pages),
     /// oldest tile first.
     fn samples_of_unsealed_tiles(&self) -> impl Iterator<Item = OpenSamples<'_>> {
-        self.closed.iter().map(ClosedTile::samples).chain(self.samples_of_open_tile())
+        self.closed.iter().map(ClosedTile::samples).chain(self.samples_of_open_head_tile())
     }
 
     /// Returns the samples of the open tile (the buffer that receives new samples).
-    fn samples_of_open_tile(&self) -> Option<OpenSamples<'_>> {
+    fn samples_of_open_head_tile(&self) -> Option<OpenSamples<'_>> {
         self.tile.as_ref().map(|tile| OpenSamples { tile, extras: self.extras.as_deref() })
     }
 
@@ -161,7 +162,7 @@ impl LazyFile {
     /// Returns whether the day file must be read: its day is within retention and, if `windows` is
     /// set, overlaps one of the windows.
     fn is_needed_by_query(&self, floor: i64, windows: Option<&Windows>) -> bool {
-        let day = day_range(self.file.day);
+        let day = time_range_of_day(self.file.day);
         day.until >= floor
             && windows
                 .is_none_or(|windows| !windows.has_gaps() || windows.overlaps_range(day.after + 1, day.until))
@@ -192,10 +193,11 @@ struct OpenPage {
 #[derive(Default)]
 struct PageGroup {
     loaded: Option<GroupSlots>,
-    /// The in-order pages, then the out-of-order pages, each sorted by time.
+    /// The storage pages with in-order samples, then those with out-of-order samples, each sorted
+    /// by time.
     pages: Vec<OpenPage>,
     bytes: u64,
-    /// Scratch buffers from the pages of previous groups, kept for reuse. The oldest page's buffer
+    /// Decoding buffers of previously read storage pages, kept for reuse. The oldest page's buffer
     /// comes last.
     spare_scratch: Vec<PageScratch>,
 }
@@ -212,8 +214,8 @@ impl PageGroup {
 pub(in crate::shard) struct SampleReader<'a> {
     shard: &'a Shard,
     stored: StoredPages<'a>,
-    /// The groups of 64 series whose pages are read, in ascending order, each with the bit mask of
-    /// its selected series.
+    /// The groups of 64 series whose storage pages the query reads, in ascending order, each with a
+    /// bit mask of the series that the query selects.
     groups: Vec<GroupSlots>,
     /// The days in the queried range that have pages in the database.
     days: Vec<i64>,
@@ -238,7 +240,7 @@ impl Shard {
         charge: MemoryCharge,
     ) -> Result<SampleReader<'_>, Failure> {
         let (mut groups, mut refs): (Vec<GroupSlots>, Vec<u64>) = locations
-            .map(|p| ((p.storage_page_group_id(), series_slot_bitmask(p.slot)), p.reference))
+            .map(|p| ((p.storage_page_group_id(), page_bitmask_for_series_slot(p.slot)), p.reference))
             .unzip();
         groups.sort_unstable_by_key(|(group, _)| *group);
         groups.dedup_by(|next, kept| {
@@ -262,12 +264,13 @@ impl Shard {
                 ))
             });
             let sources: HashMap<u32, SourceSnapshot> = snapshots.collect();
-            // Create the cursor under the state lock, because installing a snapshot from another
-            // node also replaces pages.
+            // Create the database cursor over the storage pages under the shard's state lock,
+            // because installing a Raft snapshot from another node also replaces pages.
             let stored = StoredPages::new(self, Arc::clone(&state.spans));
-            // List the day files after creating the cursor: a file is published before the pages
-            // that it replaces are deleted.
-            let range = clip_to_retention(head, request.range);
+            // List the day files after creating the database cursor. Compaction publishes a day
+            // file before it deletes the pages that the file replaces, so this order misses no
+            // samples.
+            let range = clip_time_range_to_retention(head, request.range);
             (sources, head.tombstones.clone(), range, stored, self.days_with_pages_and_day_files(range))
         };
 
@@ -324,8 +327,8 @@ impl SampleReader<'_> {
         if !self.tombstones.contains_key(&location.reference) {
             let is_within_range =
                 |page: &SharedPage| page.min_time() > range.after && page.max_time() <= range.until;
-            // A series with a single sample in a page may have only a staleness marker, but two
-            // samples are never both markers.
+            // A series' only sample in a storage page may be a staleness marker. With two or more
+            // samples, at least one is real, because two markers never follow each other.
             let has_multiple_rows = |open: &OpenPage| {
                 let series = || {
                     open.page
@@ -340,7 +343,7 @@ impl SampleReader<'_> {
 
             for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, None)) {
                 file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                    location.to_file_location(),
+                    location.to_source_slot_ref_tuple(),
                     range,
                     None,
                     &mut data,
@@ -356,8 +359,9 @@ impl SampleReader<'_> {
         Ok(has_non_stale_sample(&data))
     }
 
-    /// Reads the samples of the series at `location`, from the retention `floor` on, into `out`,
-    /// which must be empty. If `windows` is set, samples that they do not need may be omitted.
+    /// Reads the samples of the series at `location`, from the retention cutoff `floor` on, into
+    /// `out`, which must be empty. If the query's evaluation `windows` are given, samples outside
+    /// them may be omitted.
     pub(super) fn read_samples(
         &mut self,
         location: SampleLocation,
@@ -380,12 +384,12 @@ impl SampleReader<'_> {
         let inclusive_range = range.after.saturating_add(1)..=range.until;
 
         if !has_out_of_order && !self.tombstones.contains_key(&location.reference) {
-            // A retention floor falls on a day boundary, so a day file is either read or skipped as
-            // a whole.
+            // The retention cutoff `floor` falls on a day boundary, so a day file is either read or
+            // skipped as a whole.
             for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, windows)) {
                 let previous_len = out.timestamps.len();
                 file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                    location.to_file_location(),
+                    location.to_source_slot_ref_tuple(),
                     self.range,
                     windows,
                     out,
@@ -398,13 +402,13 @@ impl SampleReader<'_> {
                 let Some(position) = open.page.series_position_of_slot(location.slot) else { continue };
                 let previous_len = out.timestamps.len();
                 read_series_from_page(self.shard, location, open, position, range, out)?;
-                is_in_order &= is_appended_in_order(out, previous_len);
+                is_in_order &= are_appended_samples_in_time_order(out, previous_len);
                 self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
             }
             for open in snapshot.into_iter().flat_map(SourceSnapshot::samples_of_unsealed_tiles) {
                 let previous_len = out.timestamps.len();
                 open.read_series(location.slot, &inclusive_range, out);
-                is_in_order &= is_appended_in_order(out, previous_len);
+                is_in_order &= are_appended_samples_in_time_order(out, previous_len);
                 self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
             }
             if is_in_order {
@@ -434,7 +438,7 @@ impl SampleReader<'_> {
         {
             let mut part = SeriesData::default();
             file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                location.to_file_location(),
+                location.to_source_slot_ref_tuple(),
                 range,
                 None,
                 &mut part,
@@ -443,8 +447,8 @@ impl SampleReader<'_> {
                 remove_samples_in_range(&mut part, *range);
             }
             self.decoded.charge_samples_to_memory_budget(&part, 0)?;
-            // All other data for that day was written after the day file, so the file's samples
-            // take precedence.
+            // All other samples of that day were written after its day file was, and the first
+            // write wins, so the file's samples take precedence at equal timestamps.
             self.parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
@@ -471,7 +475,7 @@ impl SampleReader<'_> {
                 self.parts.push((tile.page_meta().duplicate_sample_precedence(), part));
             }
 
-            if let Some(open) = snapshot.samples_of_open_tile() {
+            if let Some(open) = snapshot.samples_of_open_head_tile() {
                 let mut part = SeriesData::default();
                 open.read_series(location.slot, &inclusive_range, &mut part);
                 self.parts.push((Precedence::for_in_order_samples(LogIndex(u64::MAX)), part));
@@ -485,7 +489,8 @@ impl SampleReader<'_> {
             {
                 sample.append_to_series(&mut part);
             }
-            // Out-of-order samples in memory arrived after those of every stored page.
+            // The out-of-order samples in memory arrived after those of every stored page, so they
+            // lose at equal timestamps.
             self.parts.push((Precedence::for_out_of_order_samples(LogIndex(u64::MAX)), part));
         }
 
@@ -503,16 +508,16 @@ impl SampleReader<'_> {
         for file in &mut self.files {
             bytes += file
                 .get_or_open_day_file_reader(&mut self.charge)?
-                .compressed_series_bytes(location.to_file_location())?;
+                .compressed_series_bytes(location.to_source_slot_ref_tuple())?;
         }
         Ok(bytes)
     }
 
-    /// Loads the page group that contains `location`: its in-memory and stored pages that overlap
-    /// the queried range.
+    /// Loads the storage pages, in memory and on disk, that overlap the queried range and hold the
+    /// group of 64 series that the series at `location` belongs to.
     fn load_page_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
         let group_key @ (source, group) = location.storage_page_group_id();
-        let own_slot = series_slot_bitmask(location.slot);
+        let own_slot = page_bitmask_for_series_slot(location.slot);
         if self.group.loaded.is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0) {
             return Ok(());
         }
@@ -583,7 +588,7 @@ fn has_non_stale_sample(data: &SeriesData) -> bool {
     })
 }
 
-fn is_appended_in_order(out: &SeriesData, previous_len: usize) -> bool {
+fn are_appended_samples_in_time_order(out: &SeriesData, previous_len: usize) -> bool {
     previous_len == 0
         || previous_len == out.timestamps.len()
         || out.timestamps[previous_len - 1] < out.timestamps[previous_len]

@@ -11,7 +11,7 @@ use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::selection::{
-    SampleLocation, SelectedSeries, corrupt_index_failure, is_day_within_range, may_have_deleted_samples,
+    SampleLocation, SelectedSeries, corrupt_label_index_error, is_day_within_range, may_have_deleted_samples,
 };
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
@@ -28,8 +28,8 @@ struct SeriesUnion {
 }
 
 impl SeriesUnion {
-    /// Returns the series at `location`, adding it if needed, and whether it was added. A new
-    /// series has no labels yet.
+    /// Returns the selected series whose samples are stored at `location`, adding it if needed, and
+    /// whether it was added. An added series has no labels yet.
     fn get_or_insert_series(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
         let position = *self.positions.entry((location.source, location.slot)).or_insert(self.series.len());
         let is_new = position == self.series.len();
@@ -47,7 +47,7 @@ impl SeriesUnion {
     ) -> Result<(), Failure> {
         request.budget.check_cancellation_and_limits()?;
         let ids =
-            index.label_index().select_series(&request.matchers).map_err(|e| corrupt_index_failure(&e))?;
+            index.label_index().select_series(&request.matchers).map_err(|e| corrupt_label_index_error(&e))?;
         if ids.is_empty() {
             return Ok(());
         }
@@ -65,14 +65,14 @@ impl SeriesUnion {
             next_unlabeled += 1;
             true
         });
-        visited.map_err(|e| corrupt_index_failure(&e))
+        visited.map_err(|e| corrupt_label_index_error(&e))
     }
 }
 
 impl Shard {
     /// Extends `series`, which were selected from the head, with the series that match `request` in
-    /// the indexes of `days`. All `days` overlap `range`.
-    pub(super) fn add_sealed_series(
+    /// the per-day label indexes of `days`. All `days` must overlap `range`.
+    pub(super) fn add_matching_series_from_day_indexes(
         &self,
         series: Vec<SelectedSeries>,
         request: &SelectRequest,
@@ -124,8 +124,8 @@ impl Shard {
             put_length_prefixed_bytes(&mut key, matcher.name().as_bytes());
             put_length_prefixed_bytes(&mut key, matcher.value().as_bytes());
         }
-        // The tenant stays outside the hash, so that a hash collision cannot return another
-        // tenant's series.
+        // The tenant is a separate, unhashed part of the cache key, so that a hash collision cannot
+        // return another tenant's series.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
 
         Ok(self.files.cache.blocks.get_or_load(key, || {

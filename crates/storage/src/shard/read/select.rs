@@ -12,7 +12,7 @@ use model::seam::{
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
 
 use super::samples::{MemoryCharge, SampleReader};
-use super::selection::{SelectedSeries, clip_to_retention};
+use super::selection::{SelectedSeries, clip_time_range_to_retention};
 use crate::page::{Precedence, merge_samples_by_precedence};
 use crate::shard::Shard;
 
@@ -72,7 +72,7 @@ impl SeriesSource for Reader {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted_names_or_values(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names.collect_sorted_label_names_or_values(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -82,7 +82,7 @@ impl SeriesSource for Reader {
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
         Terms::ValuesOf(name)
-            .collect_sorted_names_or_values(self, request, limit)
+            .collect_sorted_label_names_or_values(self, request, limit)
             .map(|values| Vec::from(&values))
     }
 
@@ -94,7 +94,7 @@ impl SeriesSource for Reader {
         self.0.charge_label_query_to_budget(request, terms)
     }
 
-    fn add_label_names_or_values(
+    fn collect_label_names_or_values_into(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -117,7 +117,7 @@ impl SeriesSource for Reader {
             let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
             for numbered in
-                head.exemplars.visible_exemplars_in_range(tenant, clip_to_retention(head, request.range))
+                head.exemplars.visible_exemplars_in_range(tenant, clip_time_range_to_retention(head, request.range))
             {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
                 exemplars_by_ref.entry(numbered.series_ref).or_default().push(numbered.exemplar.clone());
@@ -164,7 +164,7 @@ impl SeriesSource for Reader {
 struct SelectedSeriesIter<'a> {
     shard: &'a Shard,
     /// The reader for stored samples, or `None` if the query needs only the newest sample of each
-    /// series, which is already known.
+    /// series, which was already taken from memory when the series were selected.
     samples: Option<SampleReader<'a>>,
     selected: std::vec::IntoIter<SelectedSeries>,
     windows: Option<Windows>,
@@ -193,7 +193,8 @@ impl SeriesIter for SelectedSeriesIter<'_> {
         let windows = self.windows.filter(|_| series.extra_locations.is_empty() && samples.has_day_files());
         samples.read_samples(series.location, series.floor, windows.as_ref(), out)?;
         if windows.is_some() && !out.histograms.is_empty() {
-            // The reset hint of a histogram depends on the sample before it, which may have been skipped.
+            // A histogram's counter reset hint depends on the sample before it, which a read
+            // restricted to the query's windows may have skipped, so read all samples instead.
             self.windows = None;
             out.clear();
             samples.read_samples(series.location, series.floor, None, out)?;

@@ -17,13 +17,13 @@ use crate::index::{IndexError, SeriesIndex};
 use crate::page::MAX_SERIES;
 use crate::shard::{SERIES_PER_LOCK, Shard};
 
-/// The query cost of looking up one series and its labels, expressed in samples. It is
-/// overestimated, so that a query that is too large to run inline (without a blocking thread) gives
-/// up that attempt early.
+/// The cost of looking up one series and its labels, as an equivalent number of samples read. It is
+/// overestimated, so that a query that is too large to run on an async runtime thread moves to a
+/// blocking thread early.
 const SERIES_LOOKUP_COST: u64 = 192;
 
-/// Where the samples of a series are stored: its source (target), its slot (index in the source)
-/// and its series ref.
+/// Where the samples of a series are stored in a shard: the id of its scrape target (source), its
+/// index within that target (slot), and its series ref.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::shard) struct SampleLocation {
     pub(in crate::shard) source: u32,
@@ -38,7 +38,7 @@ impl SampleLocation {
         Self { source, slot, reference: head.series.series_ref(sid) }
     }
 
-    pub(super) fn to_file_location(self) -> SeriesLocation {
+    pub(super) fn to_source_slot_ref_tuple(self) -> SeriesLocation {
         (self.source, self.slot, self.reference)
     }
 
@@ -101,7 +101,7 @@ pub(in crate::shard) enum Presence {
 
 /// Returns the location of each head series and whether it has samples in `range`. Works in two
 /// passes over all series, so that their CPU cache misses overlap.
-pub(in crate::shard) fn locate_head_series_samples(
+pub(in crate::shard) fn locate_head_series_and_check_samples_in_range(
     head: &Head,
     sids: impl Iterator<Item = u32>,
     range: TimeRange,
@@ -110,13 +110,13 @@ pub(in crate::shard) fn locate_head_series_samples(
         sids.map(|sid| (SampleLocation::from_head_series(head, sid), Presence::Unknown)).collect();
     located
         .iter_mut()
-        .for_each(|(location, presence)| *presence = sample_presence_in_range(head, *location, range));
+        .for_each(|(location, presence)| *presence = check_head_series_has_samples_in_range(head, *location, range));
     located
 }
 
 /// Returns whether a head series has samples in `range`, not counting staleness markers.
 #[inline]
-pub(super) fn sample_presence_in_range(
+pub(super) fn check_head_series_has_samples_in_range(
     head: &Head,
     SampleLocation { source, slot, .. }: SampleLocation,
     range: TimeRange,
@@ -132,9 +132,9 @@ pub(super) fn sample_presence_in_range(
     if has_sample { Presence::Some } else { Presence::Unknown }
 }
 
-/// Returns the newest sample of a head series, unless it may be a histogram or have a start
-/// timestamp.
-fn newest_float_sample(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
+/// Returns the newest float sample of a series in the head, or `None` if that sample may be a
+/// histogram or have a start timestamp.
+fn newest_float_sample_in_head(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
     let source = &head.sources[location.source];
     let slot = &source.slots[location.slot as usize];
     source.extras.is_none().then(|| (slot.last_timestamp, f64::from_bits(slot.bits)))
@@ -154,28 +154,29 @@ pub(in crate::shard) fn ranges_overlap(a: TimeRange, b: TimeRange) -> bool {
 }
 
 /// Returns the time range of a day.
-pub(in crate::shard) fn day_range(day: i64) -> TimeRange {
+pub(in crate::shard) fn time_range_of_day(day: i64) -> TimeRange {
     let first = day.saturating_mul(DAY_MS);
     TimeRange::from_inclusive_bounds(first, first.saturating_add(DAY_MS - 1))
 }
 
 /// Returns whether all of `day` lies within `range`.
 pub(in crate::shard) fn is_day_within_range(day: i64, range: TimeRange) -> bool {
-    let day = day_range(day);
+    let day = time_range_of_day(day);
     range.after <= day.after && day.until <= range.until
 }
 
 /// Returns `range` without the part before the shard's retention floor.
-pub(in crate::shard) fn clip_to_retention(head: &Head, range: TimeRange) -> TimeRange {
+pub(in crate::shard) fn clip_time_range_to_retention(head: &Head, range: TimeRange) -> TimeRange {
     TimeRange { after: range.after.max(head.floor.saturating_sub(1)), until: range.until }
 }
 
-pub(in crate::shard) fn corrupt_index_failure(error: &IndexError) -> Failure {
+pub(in crate::shard) fn corrupt_label_index_error(error: &IndexError) -> Failure {
     Failure::new(Code::Corrupt, format!("label index: {error}"))
 }
 
-/// Splits a set of series ids into chunks of [`SERIES_PER_LOCK`].
-pub(in crate::shard) fn series_id_chunks(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
+/// Splits a set of series ids into batches of [`SERIES_PER_LOCK`], the number that is looked up
+/// while the shard's lock is held once.
+pub(in crate::shard) fn split_series_ids_into_batches(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
     let mut rest = ids.iter();
     std::iter::from_fn(move || {
         let chunk: Vec<u32> = rest.by_ref().take(SERIES_PER_LOCK).collect();
@@ -192,7 +193,7 @@ impl Shard {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<u64>, StorageError> {
-        self.find_refs_in_indexes(tenant, range, |index| {
+        self.find_series_refs_in_label_indexes(tenant, range, |index| {
             selectors
                 .iter()
                 .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select_series(matchers)?))
@@ -201,7 +202,7 @@ impl Shard {
 
     /// Runs the lookup `find` on the head's index and on each day index that overlaps `range`, and
     /// returns the sorted refs of the series found.
-    pub(in crate::shard) fn find_refs_in_indexes(
+    pub(in crate::shard) fn find_series_refs_in_label_indexes(
         &self,
         tenant: &TenantId,
         range: TimeRange,
@@ -255,9 +256,9 @@ impl Shard {
     }
 
     /// Returns the series that match `request`, each label set once: those in the head that may
-    /// have samples in the range, and those of the range's sealed days. If `refs` is set, returns
-    /// only those series, regardless of their samples. The caller must hold `selection_lock` for
-    /// reading.
+    /// have samples in its time range, and those in the indexes of the past days that the range
+    /// overlaps. If `refs` is set, returns only those series, regardless of their samples. The
+    /// caller must hold `selection_lock` for reading.
     pub(in crate::shard) fn select_series(
         &self,
         request: &SelectRequest,
@@ -272,7 +273,7 @@ impl Shard {
             });
             (
                 found,
-                clip_to_retention(head, request.range),
+                clip_time_range_to_retention(head, request.range),
                 allowed_ids,
                 head.tombstones.clone(),
                 head.series_floors.clone(),
@@ -282,7 +283,7 @@ impl Shard {
         let mut ids = index
             .read_lock_index_with_query_budget(&request.budget)?
             .select_series(&request.matchers)
-            .map_err(|e| corrupt_index_failure(&e))?;
+            .map_err(|e| corrupt_label_index_error(&e))?;
         if let Some(allowed_ids) = allowed_ids {
             ids &= allowed_ids;
         }
@@ -295,20 +296,20 @@ impl Shard {
         let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
         let mut may_have_duplicates = false;
-        for chunk in series_id_chunks(&ids) {
+        for chunk in split_series_ids_into_batches(&ids) {
             request.budget.check_cancellation_and_limits_after_series(chunk.len())?;
             found.clear();
             {
                 let head = &self.lock_state_unless_reads_blocked()?.head;
                 for (&sid, (location, presence)) in
-                    chunk.iter().zip(locate_head_series_samples(head, chunk.iter().copied(), range))
+                    chunk.iter().zip(locate_head_series_and_check_samples_in_range(head, chunk.iter().copied(), range))
                 {
                     let presence = if refs.is_some() { Presence::Unknown } else { presence };
                     if presence != Presence::None {
                         may_have_duplicates |= head.series.is_evicted(sid);
                         let has_sample = presence == Presence::Some;
                         let newest = if has_sample && projection.newest {
-                            newest_float_sample(head, location)
+                            newest_float_sample_in_head(head, location)
                         } else {
                             None
                         };
@@ -324,7 +325,7 @@ impl Shard {
 
             let index = index.read_lock_index_with_query_budget(&request.budget)?;
             index.prefetch_label_pairs(found.iter().map(|(sid, ..)| *sid));
-            let mut labels_of = index.label_reader(names);
+            let mut labels_of = index.series_labels_lookup_fn(names);
             selected.extend(found.iter().map(|&(sid, location, has_sample, newest)| {
                 let is_certain =
                     has_sample && !may_have_deleted_samples(&tombstones, location.reference, range);
@@ -341,7 +342,7 @@ impl Shard {
 
         if !days.is_empty() {
             let in_head = selected.len();
-            selected = self.add_sealed_series(selected, request, tenant, (range, days), &tombstones)?;
+            selected = self.add_matching_series_from_day_indexes(selected, request, tenant, (range, days), &tombstones)?;
             may_have_duplicates |= selected.len() > in_head;
             selected.retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
         }

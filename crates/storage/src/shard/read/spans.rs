@@ -15,8 +15,8 @@ use crate::shard::keys::PageKey;
 /// day of scrapes every 15 s has about 25.
 const MAX_SPANS: usize = 64;
 
-/// The time spans that a shard's pages cover, by day and source (the series of one target). They
-/// always cover at least the pages in the database.
+/// The time spans in which a shard's storage pages have samples, by day and source (the series of
+/// one target). The spans may be too wide, but every page in the database lies within one.
 #[derive(Debug)]
 pub(in crate::shard) struct Spans(RwLock<SpanTable>);
 
@@ -36,7 +36,7 @@ pub(in crate::shard) struct ScanStart {
     /// The earliest start time of a page that may have samples after the requested time, or `None`
     /// if there is no such page.
     pub(in crate::shard) min_time: Option<i64>,
-    /// The upper bound on the sample timestamps in the pages that the scan skips.
+    /// A timestamp that no sample exceeds in the storage pages that the read skips.
     pub(in crate::shard) skipped_until: i64,
 }
 
@@ -50,7 +50,7 @@ impl Spans {
     /// Records the time span that a page covers. Must be called before the page is written.
     pub(in crate::shard) fn record_page_time_span(&self, page: &PageKey) {
         let table = &mut *self.0.write();
-        insert_time_span(
+        insert_page_time_span_merging_over_limit(
             table.spans.entry((page.day, page.source)).or_default(),
             (page.min_time, page.max_time),
         );
@@ -85,7 +85,7 @@ impl Spans {
     }
 }
 
-fn insert_time_span(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
+fn insert_page_time_span_merging_over_limit(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
     if spans[..spans.partition_point(|span| span.0 <= oldest)].last().is_some_and(|span| span.1 >= newest) {
         return;
     }
@@ -94,7 +94,8 @@ fn insert_time_span(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
         spans.partition_point(|span| span.0 < oldest)..spans.partition_point(|span| span.1 <= newest);
     spans.splice(within, [(oldest, newest)]);
 
-    // Above the limit, merge the two adjacent spans with the shortest combined length.
+    // If there are more than `MAX_SPANS` time spans, merge the two adjacent ones with the shortest
+    // combined length.
     if spans.len() > MAX_SPANS
         && let Some(at) = (0..MAX_SPANS).min_by_key(|at| spans[at + 1].1.abs_diff(spans[*at].0))
     {

@@ -8,19 +8,19 @@ use model::TenantId;
 use parking_lot::Mutex;
 
 use crate::StorageError;
-use crate::head::day_of;
+use crate::head::day_number_of_timestamp;
 use crate::head::source::{NEVER, Source};
 use crate::kv::Family;
 use crate::page::PageReader;
 use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
-use crate::status::{Totals, encode_shard_status};
+use crate::status::{Totals, encode_shard_tsdb_status};
 
 /// The number of scrape sources (the series of one target) that are read per lock acquisition.
 const SOURCES_PER_LOCK: usize = 64;
 
-/// Caches each tenant's first day on disk and its oldest sample on that day. Finding the sample
-/// takes two seeks per 64 series, and a past day seldom changes.
+/// Caches each tenant's first day on disk and its oldest sample on that day, because finding the
+/// sample takes two database seeks per 64 series, and a past day seldom changes.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct OldestSamples(Mutex<HashMap<TenantId, (DayVersion, i64)>>);
 
@@ -45,7 +45,7 @@ impl Shard {
             (found, head.floor)
         };
         let Some((tenant_number, index, sources)) = found else {
-            return Ok(encode_shard_status(totals, std::iter::empty()));
+            return Ok(encode_shard_tsdb_status(totals, std::iter::empty()));
         };
 
         // Read the in-memory data before the disk, so that samples flushed in between are not
@@ -54,7 +54,7 @@ impl Shard {
             let mut pages = Vec::new();
             let state = self.state.read();
             for source in ids.iter().filter_map(|id| state.head.sources.get(*id)) {
-                extend_time_range(source, floor, &mut totals);
+                extend_time_range_to_head_samples(source, floor, &mut totals);
                 pages.extend(source.sealed.iter().map(|page| Arc::clone(&page.content.bytes)));
             }
             drop(state);
@@ -72,7 +72,7 @@ impl Shard {
         let index = index.read_lock_index();
         totals.series = index.len().saturating_sub(deleted.len());
         totals.chunks += totals.series;
-        Ok(encode_shard_status(totals, index.series_counts_by_label_pair(&deleted)))
+        Ok(encode_shard_tsdb_status(totals, index.series_counts_by_label_pair(&deleted)))
     }
 
     /// Returns the oldest sample timestamp at or after `floor` that is stored on disk for the
@@ -83,7 +83,7 @@ impl Shard {
         sources: &[u32],
         floor: i64,
     ) -> Result<i64, StorageError> {
-        for day in self.stored_days().into_iter().filter(|day| *day >= day_of(floor)) {
+        for day in self.stored_days().into_iter().filter(|day| *day >= day_number_of_timestamp(floor)) {
             let version = (day, self.days.log_index_of_last_day_change(day));
             if let Some((cached_version, oldest)) = self.oldest_samples.0.lock().get(tenant)
                 && *cached_version == version
@@ -125,20 +125,21 @@ impl Shard {
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
             if *source != page.source {
-                cursor.seek(&keys::slot_group_page_key_prefix(day, self.id, *source, 0));
+                cursor.seek(&keys::page_key_prefix_for_series_group(day, self.id, *source, 0));
             } else if page.max_time < floor {
                 cursor.move_to_next_key();
             } else {
                 oldest = Some(oldest.unwrap_or(i64::MAX).min(page.min_time.max(floor)));
-                // Skip to the out-of-order storage pages of this group of series, or from those to
-                // the next group.
-                let group = keys::slot_group_page_key_prefix(
+                // The first storage page has the oldest samples, so skip the rest: seek from the
+                // in-order to the out-of-order pages of this group of series, or from those to the
+                // next group.
+                let group = keys::page_key_prefix_for_series_group(
                     day,
                     self.id,
                     page.source,
                     page.group + u32::from(page.is_out_of_order),
                 );
-                cursor.seek(&keys::page_seek_key(&group, !page.is_out_of_order, i64::MIN));
+                cursor.seek(&keys::storage_page_seek_key(&group, !page.is_out_of_order, i64::MIN));
             }
         }
         cursor.check_iteration_error()?;
@@ -148,7 +149,7 @@ impl Shard {
 
 /// Extends the min and max time in `totals` to cover the in-memory samples of one scrape source
 /// that are at or after the retention cutoff `floor`.
-fn extend_time_range(source: &Source, floor: i64, totals: &mut Totals) {
+fn extend_time_range_to_head_samples(source: &Source, floor: i64, totals: &mut Totals) {
     let tiles = source.tile.iter().chain(source.closed.iter().map(|closed| &closed.tile));
     let pages = source.sealed.iter().map(|page| (page.min_time, page.max_time));
     let out_of_order = source

@@ -6,7 +6,7 @@ use model::{STALE_NAN_BITS, TimeRange};
 
 use super::{HISTOGRAM, Node, START, all_series_matchers, build_shard_write_batch, series_labels};
 use crate::head::arrivals::QUIET_MS;
-use crate::head::{DAY_MS, day_of};
+use crate::head::{DAY_MS, day_number_of_timestamp};
 
 const MINUTE: i64 = 60_000;
 const IDLE_TIMEOUT: i64 = 180 * MINUTE;
@@ -14,7 +14,7 @@ const ENDED_TIMEOUT: i64 = 10 * MINUTE;
 /// The timestamp of imported samples: noon, a month before the tests start.
 const PAST: i64 = START - 30 * DAY_MS - DAY_MS / 2;
 
-fn import_sample(node: &mut Node, series: usize, timestamp: i64, bits: u64) {
+fn import_historical_sample(node: &mut Node, series: usize, timestamp: i64, bits: u64) {
     let batch = ShardBatch {
         ignores_window: true,
         ..build_shard_write_batch(&[(series, vec![(timestamp, bits)])], None)
@@ -45,15 +45,15 @@ fn is_day_sealed_after_maintenance(node: &mut Node) -> bool {
     node.advance_shard_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    node.shard.days.stored.read().get(&day_of(PAST)).is_some_and(|day| day.is_sealed)
+    node.shard.days.stored.read().get(&day_number_of_timestamp(PAST)).is_some_and(|day| day.is_sealed)
 }
 
 #[test]
 fn imported_series_are_created_once_and_evicted_when_nothing_arrives() {
     let mut node = Node::new();
     for day in 0..5 {
-        import_sample(&mut node, 0, PAST + day * DAY_MS, 7);
-        import_sample(&mut node, 1, PAST + day * DAY_MS, HISTOGRAM | 3);
+        import_historical_sample(&mut node, 0, PAST + day * DAY_MS, 7);
+        import_historical_sample(&mut node, 1, PAST + day * DAY_MS, HISTOGRAM | 3);
         for _ in 0..70 {
             assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 2);
         }
@@ -69,8 +69,8 @@ fn imported_series_are_created_once_and_evicted_when_nothing_arrives() {
 #[test]
 fn eviction_timeout_of_imported_staleness_marker_starts_at_arrival() {
     let mut node = Node::new();
-    import_sample(&mut node, 0, PAST, 7);
-    import_sample(&mut node, 0, PAST + MINUTE, STALE_NAN_BITS);
+    import_historical_sample(&mut node, 0, PAST, 7);
+    import_historical_sample(&mut node, 0, PAST + MINUTE, STALE_NAN_BITS);
     assert_eq!(
         (
             advance_clock_and_evict_series(&mut node, ENDED_TIMEOUT),
@@ -87,7 +87,7 @@ fn import_does_not_delay_eviction_of_other_series_of_its_target() {
     let mut node = Node::new();
     node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)]), (1, vec![(START, 7)])], None));
     node.now += IDLE_TIMEOUT;
-    import_sample(&mut node, 0, PAST, 7);
+    import_historical_sample(&mut node, 0, PAST, 7);
     assert_eq!(advance_clock_and_evict_series(&mut node, 1), 1);
     assert_eq!(advance_clock_and_evict_series(&mut node, IDLE_TIMEOUT), 0);
 }
@@ -95,15 +95,16 @@ fn import_does_not_delay_eviction_of_other_series_of_its_target() {
 #[test]
 fn imported_series_is_evicted_early_once_samples_two_days_newer_are_imported() {
     let mut node = Node::new();
-    import_sample(&mut node, 0, PAST, 7);
+    import_historical_sample(&mut node, 0, PAST, 7);
 
-    // Series 0 may still get samples while the next day is being imported.
+    // Series 0 is not evicted while samples only one day newer are imported, because it may still
+    // get samples itself.
     for minute in 0..30 {
-        import_sample(&mut node, 1, PAST + DAY_MS + minute, 7);
+        import_historical_sample(&mut node, 1, PAST + DAY_MS + minute, 7);
         assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 2);
     }
     for minute in 1..=10 {
-        import_sample(&mut node, 1, PAST + 2 * DAY_MS + minute, 7);
+        import_historical_sample(&mut node, 1, PAST + 2 * DAY_MS + minute, 7);
         assert_eq!(
             advance_clock_and_evict_series(&mut node, MINUTE),
             if minute < 10 { 2 } else { 1 },
@@ -115,7 +116,7 @@ fn imported_series_is_evicted_early_once_samples_two_days_newer_are_imported() {
 }
 
 #[test]
-fn a_day_is_sealed_once_after_each_import() {
+fn imported_day_is_compacted_and_sealed_only_after_samples_stop_arriving() {
     let mut node = Node::new();
     // Write a current sample first. The imported samples are then out of order, so each flush moves
     // all of them out of memory.
@@ -125,7 +126,7 @@ fn a_day_is_sealed_once_after_each_import() {
         let compacted_before = node.shard.metrics.compacted_bytes.get();
         for _ in 0..5 {
             let timestamp = PAST + expected.len() as i64;
-            import_sample(&mut node, 0, timestamp, 7);
+            import_historical_sample(&mut node, 0, timestamp, 7);
             expected.push((timestamp, 7));
             node.now += QUIET_MS - 1;
             assert!(!is_day_sealed_after_maintenance(&mut node));
@@ -152,7 +153,7 @@ fn a_day_is_sealed_once_after_each_import() {
 fn future_arrival_times_delay_neither_sealing_nor_eviction() {
     let mut node = Node::new();
     node.now += 100 * DAY_MS;
-    import_sample(&mut node, 0, PAST, 7);
+    import_historical_sample(&mut node, 0, PAST, 7);
     node.now = START;
     assert!(is_day_sealed_after_maintenance(&mut node));
     assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 0);

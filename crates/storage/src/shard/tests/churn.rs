@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn build_batch_for_instance(node: &Node, instance: &str, metrics: usize) -> ShardBatch {
+fn build_write_batch_for_instance(node: &Node, instance: &str, metrics: usize) -> ShardBatch {
     float_batch((0..metrics).map(|m| (format!("m{m}"), instance.to_owned(), vec![(node.now, 1.0)])))
 }
 
@@ -11,7 +11,7 @@ fn build_batch_for_instance(node: &Node, instance: &str, metrics: usize) -> Shar
 /// past days.
 fn advance_day_and_evict_idle_series(node: &mut Node) {
     node.now += DAY_MS;
-    node.write_batch(build_batch_for_instance(node, "lasting", 1));
+    node.write_batch(build_write_batch_for_instance(node, "lasting", 1));
     for _ in 0..2 {
         node.apply_log_entry_unless_empty(node.shard.build_evict_idle_series_entry(
             node.now - 3_600_000,
@@ -29,7 +29,7 @@ fn resource_use_under_constant_churn_is_bounded_by_retention() {
     let mut sizes = Vec::new();
     for day in 0..60 {
         (0..20).for_each(|pod| {
-            drop(node.write_batch(build_batch_for_instance(&node, &format!("pod-{day:02}-{pod}"), 50)))
+            drop(node.write_batch(build_write_batch_for_instance(&node, &format!("pod-{day:02}-{pod}"), 50)))
         });
         advance_day_and_evict_idle_series(&mut node);
         node.append_and_apply_log_entry(
@@ -57,16 +57,16 @@ fn resource_use_under_constant_churn_is_bounded_by_retention() {
 fn scrape_target_can_return_at_any_stage_of_its_removal_from_the_head() {
     for stage in 0..4 {
         let mut node = Node { now: START + DAY_MS / 8, ..Node::new() };
-        node.write_batch(build_batch_for_instance(&node, "lasting", 1));
+        node.write_batch(build_write_batch_for_instance(&node, "lasting", 1));
         node.write_batch(ShardBatch {
             scrape: Some(ScrapeMark { target: 1, timestamp: node.now }),
-            ..build_batch_for_instance(&node, "pod", 3)
+            ..build_write_batch_for_instance(&node, "pod", 3)
         });
         advance_day_and_evict_idle_series(&mut node);
 
         let plan_return = |node: &Node| {
             node.shard
-                .plan_raft_write_entry(&[Arc::new(build_batch_for_instance(node, "pod", 3))], node.now)
+                .plan_raft_write_entry(&[Arc::new(build_write_batch_for_instance(node, "pod", 3))], node.now)
                 .entry
         };
         let mut returned = (stage == 0).then(|| plan_return(&node));
@@ -90,7 +90,7 @@ fn scrape_target_can_return_at_any_stage_of_its_removal_from_the_head() {
         for replica in [&node, &node.new_replica_from_log_replay()] {
             let found = sample_counts(
                 replica,
-                &select_request(vec![Matcher::equal("instance", "pod")], TimeRange::ALL),
+                &build_series_select_request(vec![Matcher::equal("instance", "pod")], TimeRange::ALL),
             )
             .unwrap();
             assert_eq!(found.into_values().collect::<Vec<_>>(), [2, 2, 2]);

@@ -10,7 +10,7 @@ use super::*;
 use crate::{StorageError, Store, StoreConfig};
 
 #[test]
-fn corruption_is_reported_and_never_served() {
+fn corrupt_shard_pages_and_state_are_reported_and_never_served() {
     let mut node = Node::new();
     for k in 0..40 {
         node.write_batch(build_shard_write_batch(&[(0, vec![(START + k * 1000, k as u64)])], None));
@@ -127,7 +127,7 @@ fn largest_table_file(dir: &std::path::Path) -> std::path::PathBuf {
 
 /// Creates a RocksDB database in which each page fills one block, all of equal length. Returns the
 /// database and the block length in bytes.
-fn database_with_equal_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usize) {
+fn create_rocksdb_with_equal_sized_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usize) {
     use crate::kv::{Batch, RocksConfig, RocksKv};
     let kv = RocksKv::open(dir, &RocksConfig::default()).unwrap();
     let mut state = 1u64;
@@ -152,10 +152,10 @@ fn database_with_equal_blocks(dir: &std::path::Path) -> (crate::kv::RocksKv, usi
 }
 
 #[test]
-fn swapped_blocks_are_reported_as_corrupt() {
+fn swapped_rocksdb_blocks_are_reported_as_corrupt() {
     use crate::kv::{RocksConfig, RocksKv};
     let dir = tempfile::tempdir().unwrap();
-    let (kv, length) = database_with_equal_blocks(dir.path());
+    let (kv, length) = create_rocksdb_with_equal_sized_blocks(dir.path());
     drop(kv);
 
     let path = largest_table_file(dir.path());
@@ -207,7 +207,7 @@ fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
 #[test]
 fn compaction_of_a_corrupt_block_fails_and_stops_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (kv, length) = database_with_equal_blocks(dir.path());
+    let (kv, length) = create_rocksdb_with_equal_sized_blocks(dir.path());
     let path = largest_table_file(dir.path());
     kv.compact_range(Family::Pages, &[0], &[1]).unwrap();
     assert_ne!(largest_table_file(dir.path()), path, "compaction deletes the old files before it returns");
@@ -224,7 +224,7 @@ fn compaction_of_a_corrupt_block_fails_and_stops_the_store() {
 }
 
 #[test]
-fn salvage_skips_blocks_that_cannot_be_read() {
+fn database_salvage_skips_unreadable_rocksdb_blocks() {
     use crate::salvage::salvage_database;
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("db");

@@ -23,7 +23,7 @@ fn node_with_unsealed_days(days: i64, step: usize) -> Node {
         &(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(),
         None,
     ));
-    node.make_past_days_sealable();
+    node.advance_time_and_flush_for_day_file_compaction();
     node
 }
 
@@ -88,8 +88,9 @@ fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
     let in_files = node_with_day_files(2, 300_000);
     let file_size =
         in_files.kv.day_files().file_size(in_files.day_file_names().iter().min().unwrap()).unwrap();
-    // The day file's size includes its index. Pages are counted uncompressed, so their bound is
-    // higher, but still too low to include the second day.
+    // The reported size of one day's series must be close to the size of its day file, which
+    // includes an index. Data still in storage pages is counted uncompressed, so its upper bound is
+    // higher, but too low to include the second day.
     for (mut node, max_bytes) in [(in_pages, file_size * 3 / 2), (in_files, file_size)] {
         assert_eq!([-1, 0, 1, 2].map(|day| count_and_size(&node, day).0), [0, SERIES, SERIES, 0]);
         let bytes = count_and_size(&node, 0).1;
@@ -109,7 +110,7 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
                 node.run_all_shard_maintenance_steps();
                 node.write_batch(build_shard_write_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
                 node.delete_metric("m2", TimeRange::ALL);
-                node.make_past_days_sealable();
+                node.advance_time_and_flush_for_day_file_compaction();
             }
 
             let before = read_all_samples(&node);
@@ -140,7 +141,7 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
 fn replaced_day_file_is_kept_until_flush_and_last_reader_finish() {
     let mut node = node_with_day_files(1, 3_600_000);
     let reader = node.shard.series_reader();
-    let request = select_request(all_series_matchers(), TimeRange::ALL);
+    let request = build_series_select_request(all_series_matchers(), TimeRange::ALL);
     let mut running = reader.select(&request).unwrap();
 
     node.delete_metric("m0", TimeRange::ALL);
@@ -159,7 +160,7 @@ fn replaced_day_file_is_kept_until_flush_and_last_reader_finish() {
 }
 
 #[test]
-fn without_disk_space_a_day_is_sealed_in_pages_and_converted_later() {
+fn day_file_is_postponed_without_disk_space_and_written_later() {
     let node = node_with_unsealed_days(2, 3_600_000);
     let before = read_all_samples(&node);
     node.shard.compaction.space.available.store(100, Ordering::Relaxed);
@@ -175,7 +176,7 @@ fn without_disk_space_a_day_is_sealed_in_pages_and_converted_later() {
 }
 
 #[test]
-fn deletion_rewrites_only_the_affected_days() {
+fn sample_deletion_rewrites_only_the_affected_day_files() {
     let mut node = node_with_day_files(5, 3_600_000);
     node.write_batch(float_batch([("recent".into(), "a".into(), vec![(node.now, 1.0)])]));
     node.delete_metric("recent", TimeRange::ALL);
@@ -218,7 +219,7 @@ fn cold_query_reads_mostly_its_own_metric_and_charges_the_memory_budget() {
     let node = node_with_metrics(0..20);
     let own_bytes = node_with_metrics(7..8).shard.day_file_bytes();
     let before = node.kv.day_files.total_bytes_read();
-    let mut request = select_request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL);
+    let mut request = build_series_select_request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL);
     assert_eq!(sample_counts(&node, &request).unwrap().values().sum::<usize>(), 30 * 1440);
     let read = node.kv.day_files.total_bytes_read() - before;
     assert!(
@@ -242,7 +243,7 @@ fn cached_selector_matches_follow_day_file_rewrites() {
     let count_series = |node: &Node| {
         node.shard
             .series_reader()
-            .series(&select_request(all_series_matchers(), TimeRange::ALL), 0)
+            .series(&build_series_select_request(all_series_matchers(), TimeRange::ALL), 0)
             .unwrap()
             .len()
     };
@@ -268,7 +269,7 @@ fn cached_selector_matches_follow_day_file_rewrites() {
 fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize) -> Vec<u64> {
     let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
     let mut offsets = Vec::new();
-    to.shard.stage_local_day_files(&mut incoming).unwrap();
+    to.shard.reuse_local_day_files_for_incoming_snapshot(&mut incoming).unwrap();
     let exported = from.shard.export_snapshot(
         &incoming.hashes_of_received_snapshot_data().into_iter().collect(),
         &mut |piece| {
@@ -293,7 +294,7 @@ fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize
 }
 
 #[test]
-fn a_returning_replica_fetches_only_the_days_that_changed() {
+fn snapshot_transfer_to_a_lagging_replica_sends_only_changed_day_files() {
     let mut leader = node_with_day_files(30, 3_600_000);
     let mut follower = leader.new_replica_from_log_replay();
     follower.write_past_days_to_day_files();
@@ -310,7 +311,7 @@ fn a_returning_replica_fetches_only_the_days_that_changed() {
 }
 
 #[test]
-fn an_interrupted_transfer_continues_within_a_file() {
+fn an_interrupted_snapshot_transfer_resumes_within_a_day_file() {
     let leader = node_with_day_files(1, 6000);
     let new = Node::new();
     let dir = tempfile::tempdir().unwrap();

@@ -24,7 +24,7 @@ fn float_wins_over_histogram_at_the_same_timestamp_in_a_batch() {
 /// Successive counter histograms take little space in the log, and a repeated start timestamp takes
 /// none.
 #[test]
-fn histograms_are_encoded_against_the_previous_one() {
+fn successive_histograms_are_delta_encoded_in_the_raft_log() {
     let mut node = Node::new();
     let histogram_at = |k: u64| {
         let spans = vec![Span { offset: 0, length: 40 }];
@@ -58,7 +58,7 @@ fn histograms_are_encoded_against_the_previous_one() {
     let mut data = SeriesData::default();
     for _ in 0..2 {
         let reader = node.shard.series_reader();
-        let request = select_request(vec![Matcher::equal("__name__", "m1")], TimeRange::ALL);
+        let request = build_series_select_request(vec![Matcher::equal("__name__", "m1")], TimeRange::ALL);
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
         assert_eq!((data.histograms.len(), &data.starts), (200, &vec![START - 5_000; 200]));
         for (k, (row, histogram)) in data.histograms.iter().enumerate() {
@@ -70,7 +70,7 @@ fn histograms_are_encoded_against_the_previous_one() {
         // A histogram's counter reset hint does not depend on where the queried range begins.
         for first in 1..200 {
             let range = TimeRange { after: START + (first - 1) * 1000, until: i64::MAX };
-            let narrow = select_request(vec![Matcher::equal("__name__", "m1")], range);
+            let narrow = build_series_select_request(vec![Matcher::equal("__name__", "m1")], range);
             assert!(reader.select(&narrow).unwrap().next_series(&mut data).unwrap());
             assert_eq!(data.histograms[0].1.reset_hint, ResetHint::NotReset, "of sample {first}");
         }
@@ -134,7 +134,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
 
     let query_exemplars = |node: &Node, range| -> Vec<(Labels, Vec<(i64, String)>)> {
         let found =
-            node.shard.series_reader().exemplars(&select_request(all_series_matchers(), range)).unwrap();
+            node.shard.series_reader().exemplars(&build_series_select_request(all_series_matchers(), range)).unwrap();
         found
             .into_iter()
             .map(|s| {

@@ -5,7 +5,7 @@ use model::{Exemplar, Labels, Matcher, TenantId, TimeRange};
 
 use super::*;
 use crate::entry::{self, Entry};
-use crate::page::example::example_bytes;
+use crate::page::example::read_example_bytes_from_format_doc;
 
 /// Returns a test replica that has flushed two scrapes of a target with two series.
 fn node_with_two_scrapes() -> Node {
@@ -21,10 +21,10 @@ fn node_with_two_scrapes() -> Node {
     node
 }
 
-fn assert_matches_format_examples(examples: &[(&str, &[u8])]) {
+fn assert_bytes_match_storage_format_docs(examples: &[(&str, &[u8])]) {
     let mut mismatches = String::new();
     for (name, found) in examples {
-        if example_bytes(name) != *found {
+        if read_example_bytes_from_format_doc(name) != *found {
             let hex: Vec<String> = found.iter().map(|b| format!("{b:02x}")).collect();
             let lines: Vec<String> = hex.chunks(16).map(|line| line.join(" ")).collect();
             mismatches += &format!("EXAMPLE {name}\n{}\n", lines.join("\n"));
@@ -58,19 +58,19 @@ fn log_entries_match_the_format_examples() {
         .shard
         .build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, START + 20_000)
         .unwrap();
-    assert_matches_format_examples(&[
+    assert_bytes_match_storage_format_docs(&[
         ("shard write entry", &node.log[0]),
         ("shard write entry, the second", &node.log[1]),
         ("shard write entry, the third", &node.log[2]),
         ("shard delete entry", &delete),
     ]);
-    let bytes = example_bytes("shard write entry");
-    let (head, Entry::Write(write)) = entry::decode(&bytes).unwrap() else { panic!("not a write") };
+    let bytes = read_example_bytes_from_format_doc("shard write entry");
+    let (head, Entry::Write(write)) = entry::decode_log_entry(&bytes).unwrap() else { panic!("not a write") };
     assert_eq!((head.now_ms, write.n_batches, write.series.len()), (START, 1, 2));
 }
 
 #[test]
-fn state_records_match_the_format_examples() {
+fn shard_state_records_match_the_storage_format_docs() {
     let node = node_with_two_scrapes();
     let later = node_with_histogram_and_exemplar();
     let exemplar = later.kv.get(Family::State, &[&[0, 0, 0, 3, 6][..], &[0; 12]].concat()).unwrap().unwrap();
@@ -78,7 +78,7 @@ fn state_records_match_the_format_examples() {
         let key = [&[0, 0, 0, 3, kind][..], rest].concat();
         node.kv.get(Family::State, &key).unwrap().unwrap()
     };
-    assert_matches_format_examples(&[
+    assert_bytes_match_storage_format_docs(&[
         ("mark record", &value(0, &[])),
         ("source record", &value(1, &[0, 0, 0, 0])),
         ("series record", &value(2, &[0, 0, 0, 0, 0, 0, 0, 1])),
@@ -98,7 +98,7 @@ fn legacy_exemplar_keys_are_migrated() {
         let found = node
             .shard
             .series_reader()
-            .exemplars(&select_request(all_series_matchers(), TimeRange::ALL))
+            .exemplars(&build_series_select_request(all_series_matchers(), TimeRange::ALL))
             .unwrap();
         found.into_iter().map(|s| (s.labels, s.exemplars)).collect::<Vec<_>>()
     };

@@ -8,7 +8,7 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 
-fn leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
+fn shard_leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
     let (kv, store) =
         memory_store(StoreConfig { out_of_order_window_ms: window_ms, ..StoreConfig::default() });
     let node = Node::with_store(&kv, &store, 0);
@@ -16,7 +16,7 @@ fn leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node)
 }
 
 /// Returns a batch in which test series `i` has `value` at each of `seconds`, counted from `START`.
-fn batch_at_seconds(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
+fn write_batch_with_samples_at_seconds(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
     build_shard_write_batch(
         &[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())],
         None,
@@ -30,7 +30,7 @@ fn count_out_of_order_rejections(report: &ShardReport) -> u64 {
 
 /// Returns the seconds after `START` at which series `i` has samples or staleness markers.
 fn stored_sample_seconds(node: &Node, i: usize) -> Vec<i64> {
-    let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let request = build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
@@ -46,10 +46,10 @@ fn is_rejected_as_unavailable(verdict: &PlannedBatch) -> bool {
 }
 
 #[test]
-fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
+fn zero_out_of_order_window_rejects_older_samples_and_accepts_retries() {
     for value in [1, HISTOGRAM | 4] {
-        let (store, mut node) = leader_with_out_of_order_window(Some(0));
-        let all_samples = || batch_at_seconds(0, value, (0..100).map(|k| k * 15));
+        let (store, mut node) = shard_leader_with_out_of_order_window(Some(0));
+        let all_samples = || write_batch_with_samples_at_seconds(0, value, (0..100).map(|k| k * 15));
         assert_eq!(count_out_of_order_rejections(&node.write_batch(all_samples())), 0);
         node.shard.flush().unwrap();
         let retry = node.write_batch(all_samples());
@@ -58,7 +58,7 @@ fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
             (100, 0)
         );
         assert_eq!(
-            count_out_of_order_rejections(&node.write_batch(batch_at_seconds(
+            count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
                 0,
                 value,
                 [7, 1484, 1500, 1499]
@@ -67,7 +67,7 @@ fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
         );
         assert_eq!(stored_sample_seconds(&node, 0).len(), 101);
         assert_eq!(
-            count_out_of_order_rejections(&node.write_batch(batch_at_seconds(1, value, [-9000]))),
+            count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(1, value, [-9000]))),
             0,
             "old, but in order"
         );
@@ -81,41 +81,41 @@ fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
 
         assert_eq!(
             count_out_of_order_rejections(
-                &node.write_batch(ShardBatch { ignores_window: true, ..batch_at_seconds(0, value, [7]) })
+                &node.write_batch(ShardBatch { ignores_window: true, ..write_batch_with_samples_at_seconds(0, value, [7]) })
             ),
             0
         );
         store.set_out_of_order_window(None);
-        assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, value, [8]))), 0);
+        assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, value, [8]))), 0);
         assert_eq!(stored_sample_seconds(&node, 0)[..4], [0, 7, 8, 15]);
     }
 }
 
 #[test]
 fn out_of_order_window_is_relative_to_the_tenants_newest_sample() {
-    let (store, mut node) = leader_with_out_of_order_window(Some(10 * MINUTE));
-    node.write_batch(batch_at_seconds(0, 1, [1000]));
+    let (store, mut node) = shard_leader_with_out_of_order_window(Some(10 * MINUTE));
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, [1000]));
     assert_eq!(
-        node.write_batch(batch_at_seconds(0, 1, [400, 399])).rejections,
+        node.write_batch(write_batch_with_samples_at_seconds(0, 1, [400, 399])).rejections,
         [(0, START + 399_000, RejectReason::OutOfOrder)]
     );
 
     let mut other_shard = Node::with_store(&node.kv, &store, 1);
     other_shard.write_batch(ShardBatch {
         tenant: Some(TenantId::new("other").unwrap()),
-        ..batch_at_seconds(1, 1, [9000])
+        ..write_batch_with_samples_at_seconds(1, 1, [9000])
     });
-    other_shard.write_batch(batch_at_seconds(1, 1, [1500]));
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [899, 900]))), 1);
+    other_shard.write_batch(write_batch_with_samples_at_seconds(1, 1, [1500]));
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [899, 900]))), 1);
     assert_eq!(stored_sample_seconds(&node, 0), [400, 900, 1000]);
 }
 
 #[test]
 fn write_that_depends_on_an_uncommitted_log_entry_must_be_retried() {
-    let (_store, mut node) = leader_with_out_of_order_window(Some(0));
-    node.write_batch(batch_at_seconds(0, 1, [0]));
-    let first = Arc::new(batch_at_seconds(0, 1, [10, 20]));
-    let other_sender = Arc::new(batch_at_seconds(0, 2, [15]));
+    let (_store, mut node) = shard_leader_with_out_of_order_window(Some(0));
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, [0]));
+    let first = Arc::new(write_batch_with_samples_at_seconds(0, 1, [10, 20]));
+    let other_sender = Arc::new(write_batch_with_samples_at_seconds(0, 2, [15]));
 
     let in_flight =
         node.shard.plan_raft_write_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
@@ -131,20 +131,21 @@ fn write_that_depends_on_an_uncommitted_log_entry_must_be_retried() {
 
 #[test]
 fn staleness_marker_does_not_end_a_series_that_has_continued() {
-    let (store, mut node) = leader_with_out_of_order_window(None);
+    let (store, mut node) = shard_leader_with_out_of_order_window(None);
     let stale_histogram = |second: i64| ShardBatch {
         histograms: vec![(START + second * 1000, Arc::new(Histogram::stale_marker()))],
-        ..batch_at_seconds(1, HISTOGRAM, [second])
+        ..write_batch_with_samples_at_seconds(1, HISTOGRAM, [second])
     };
     let scrapes = || (0..100).map(|k| k * 15);
-    node.write_batch(batch_at_seconds(0, 1, scrapes()));
-    node.write_batch(batch_at_seconds(1, HISTOGRAM | 4, scrapes()));
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, scrapes()));
+    node.write_batch(write_batch_with_samples_at_seconds(1, HISTOGRAM | 4, scrapes()));
 
-    // The staleness markers fall just before midnight, in a sealed storage page, and among the
-    // head's newest samples (the open tile). The second round repeats the writes after a flush.
+    // The staleness markers are out of order. They fall just before midnight, among samples that
+    // are already in chunks, and among the head's newest samples. The second round repeats the
+    // writes after a flush.
     for _ in 0..2 {
         for second in [29, 100, 1480] {
-            let marker = node.write_batch(batch_at_seconds(0, STALE_NAN_BITS, [second]));
+            let marker = node.write_batch(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [second]));
             assert_eq!((marker.written.samples, count_out_of_order_rejections(&marker)), (1, 0));
             assert_eq!(node.write_batch(stale_histogram(second)).written.histograms, 1);
         }
@@ -158,10 +159,10 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
 
     // The staleness marker is also dropped if the newer sample is still uncommitted, or in the same
     // batch.
-    let in_flight = node.shard.plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, 1, [1600]))], node.now);
+    let in_flight = node.shard.plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, 1, [1600]))], node.now);
     assert!(
         node.shard
-            .plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
+            .plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
             .entry
             .is_empty()
     );
@@ -177,20 +178,20 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
     let scrape =
         |series: &[_], timestamp| build_shard_write_batch(series, Some(ScrapeMark { target: 1, timestamp }));
     node.write_batch(scrape(&[(3, vec![(START, 1)])], START));
-    node.write_batch(batch_at_seconds(3, 1, [110]));
+    node.write_batch(write_batch_with_samples_at_seconds(3, 1, [110]));
     node.write_batch(scrape(&[], START + MINUTE));
     assert_eq!(stored_sample_seconds(&node, 3), [0, 110]);
 }
 
 #[test]
 fn backfill_keeps_staleness_markers_and_causes_no_interleaving_warning() {
-    let (store, mut node) = leader_with_out_of_order_window(None);
-    node.write_batch(batch_at_seconds(0, 1, [3600]));
+    let (store, mut node) = shard_leader_with_out_of_order_window(None);
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, [3600]));
     for past in [
-        batch_at_seconds(0, 1, [0, 15]),
-        batch_at_seconds(0, STALE_NAN_BITS, [30]),
-        batch_at_seconds(0, 1, [60, 3570]),
-        batch_at_seconds(0, 1, [3585]),
+        write_batch_with_samples_at_seconds(0, 1, [0, 15]),
+        write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [30]),
+        write_batch_with_samples_at_seconds(0, 1, [60, 3570]),
+        write_batch_with_samples_at_seconds(0, 1, [3585]),
     ] {
         node.write_batch(past);
         node.shard.flush().unwrap();
@@ -201,12 +202,12 @@ fn backfill_keeps_staleness_markers_and_causes_no_interleaving_warning() {
 
 #[test]
 fn samples_of_a_second_sender_are_reported_as_interleaved() {
-    let (store, mut node) = leader_with_out_of_order_window(None);
-    node.write_batch(batch_at_seconds(0, 1, (0..100).map(|k| k * 15)));
-    node.write_batch(batch_at_seconds(0, 1, [15, 30]));
+    let (store, mut node) = shard_leader_with_out_of_order_window(None);
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, (0..100).map(|k| k * 15)));
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15, 30]));
     assert_eq!(out_of_order_warning_counts(&store), [], "a retry is not interleaved");
     node.shard.flush().unwrap();
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 2, [16, 31, 1471]))), 0);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 2, [16, 31, 1471]))), 0);
     assert_eq!(out_of_order_warning_counts(&store), [("interleaved", 3)]);
     let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
     assert_eq!(store.out_of_order_warnings()[0].example, example);
@@ -216,33 +217,33 @@ fn samples_of_a_second_sender_are_reported_as_interleaved() {
 fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
     let (kv, store) = memory_store(StoreConfig { max_out_of_order_samples: 10, ..StoreConfig::default() });
     let mut node = Node::with_store(&kv, &store, 0);
-    node.write_batch(batch_at_seconds(0, 1, [1000]));
+    node.write_batch(write_batch_with_samples_at_seconds(0, 1, [1000]));
     assert!(!node.shard.unflushed_data_stats().is_urgent);
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, 0..15))), 0);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, 0..15))), 0);
     assert!(node.shard.unflushed_data_stats().is_urgent);
 
     for value in [1, HISTOGRAM | 4] {
         let plan =
-            node.shard.plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, value, [1001, 15]))], node.now);
+            node.shard.plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, value, [1001, 15]))], node.now);
         assert!(is_rejected_as_unavailable(&plan.verdicts[0]) && plan.entry.is_empty());
     }
     assert_eq!(
-        count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [14, 1001]))),
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [14, 1001]))),
         0,
         "neither sample needs out-of-order capacity"
     );
 
     node.shard.flush().unwrap();
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, [15]))), 0);
+    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15]))), 0);
     assert_eq!(stored_sample_seconds(&node, 0).len(), 18);
 }
 
 #[test]
-fn interleaved_up_samples_of_one_instance_cause_no_warning() {
+fn out_of_order_up_samples_from_two_targets_with_equal_labels_cause_no_warning() {
     for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 0), ("scrape_errors_total", true, 1)] {
-        let (store, mut node) = leader_with_out_of_order_window(None);
+        let (store, mut node) = shard_leader_with_out_of_order_window(None);
         for (target, second) in [(1, 0), (1, 5), (2, 3)] {
-            let mut batch = batch_at_seconds(0, 1, [second]);
+            let mut batch = write_batch_with_samples_at_seconds(0, 1, [second]);
             let ShardSeries::New { labels, .. } = &mut batch.series[0] else { unreachable!() };
             *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap();
             batch.scrape = is_scrape.then_some(ScrapeMark { target, timestamp: START + second * 1000 });

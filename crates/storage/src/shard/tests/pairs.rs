@@ -56,7 +56,7 @@ impl Node {
     }
 
     fn stored_samples(&self, name: &str) -> Vec<(i64, f64)> {
-        let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+        let request = build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
         let reader = self.shard.series_reader();
         let mut data = SeriesData::default();
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
@@ -79,7 +79,7 @@ impl Node {
 
 /// Returns a test node to which HA replica `a` has written at 0, 15, 30 and 45 s, and replica `b` 7
 /// s after each of those.
-fn node_with_steady_ha_pair() -> Node {
+fn build_node_with_healthy_ha_pair() -> Node {
     let mut node = Node::new();
     for at in [0, 15, 30, 45] {
         assert!(
@@ -91,7 +91,7 @@ fn node_with_steady_ha_pair() -> Node {
 
 #[test]
 fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     let entries = node.log.len();
     assert_eq!(entries, 4);
     assert!(!node.write_ha_replica_scrape("b", 67, 67));
@@ -104,7 +104,7 @@ fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
 
 #[test]
 fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
-    let node = node_with_steady_ha_pair();
+    let node = build_node_with_healthy_ha_pair();
     let sample = |replica, at| {
         Arc::new(build_ha_replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]))
     };
@@ -122,8 +122,8 @@ fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
 }
 
 #[test]
-fn a_failover_continues_where_the_active_replica_stopped() {
-    let mut node = node_with_steady_ha_pair();
+fn ha_failover_continues_where_the_active_replica_stopped() {
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(
         !node.write_ha_replica_scrape("b", 67, 67)
             && !node.write_ha_replica_scrape("b", 77, 67)
@@ -142,8 +142,8 @@ fn a_failover_continues_where_the_active_replica_stopped() {
 }
 
 #[test]
-fn a_delayed_standby_fills_the_gap_once() {
-    let mut node = node_with_steady_ha_pair();
+fn delayed_ha_standby_fills_a_sample_gap_only_once() {
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(node.write_ha_replica_scrape("a", 150, 150));
     for (replica, offset) in [("b", 7), ("c", 11), ("b", 7)] {
         for at in (60..150).step_by(15) {
@@ -154,9 +154,9 @@ fn a_delayed_standby_fills_the_gap_once() {
 }
 
 #[test]
-fn new_leader_does_not_refill_a_gap_that_a_standby_filled() {
+fn new_leader_does_not_refill_a_sample_gap_that_an_ha_standby_filled() {
     for flushes in [false, true] {
-        let mut node = node_with_steady_ha_pair();
+        let mut node = build_node_with_healthy_ha_pair();
         assert!(node.write_ha_replica_scrape("a", 90, 90) && node.write_ha_replica_scrape("b", 91, 67));
         if flushes {
             node.shard.flush().unwrap();
@@ -169,7 +169,7 @@ fn new_leader_does_not_refill_a_gap_that_a_standby_filled() {
 
 #[test]
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     node.begin_new_term();
     assert!(node.write_ha_replica_scrape("b", 53, 52) && !node.write_ha_replica_scrape("b", 67, 67));
     assert!(node.write_ha_replica_scrape("a", 68, 60) && node.write_ha_replica_scrape("b", 68, 67));
@@ -180,7 +180,7 @@ fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
 }
 
 #[test]
-fn new_leader_does_not_duplicate_the_only_sample_of_a_series() {
+fn new_leader_deduplicates_an_ha_series_that_has_only_one_sample() {
     let mut node = Node::new();
     assert!(node.write_ha_replica_scrape("a", 0, 0));
     node.begin_new_term();
@@ -190,7 +190,7 @@ fn new_leader_does_not_duplicate_the_only_sample_of_a_series() {
 
 #[test]
 fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(node.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
     assert!(node.write_ha_replica_scrape("b", 67, 67) && node.write_ha_replica_scrape("b", 82, 82));
     for at in [90, 105, 120] {
@@ -203,8 +203,8 @@ fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
 }
 
 #[test]
-fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
-    let mut node = node_with_steady_ha_pair();
+fn ha_standby_continues_a_series_abandoned_by_the_active_replica_without_failover() {
+    let mut node = build_node_with_healthy_ha_pair();
     for at in [60, 75] {
         assert!(
             node.write_ha_replica_samples("a", at * SECOND, &[("y_total", at * SECOND, 0)])
@@ -222,8 +222,8 @@ fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
 }
 
 #[test]
-fn a_standby_replaces_an_active_replica_that_lags() {
-    let mut node = node_with_steady_ha_pair();
+fn ha_standby_replaces_an_active_replica_that_lags() {
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(
         node.write_ha_replica_scrape("a", 600, 60)
             && node.write_ha_replica_scrape("b", 601, 67)
@@ -244,7 +244,7 @@ fn ha_pair_histograms_are_deduplicated() {
 
 #[test]
 fn ha_deadlock_across_two_shards_is_resolved_by_replica_name() {
-    let mut shard_of_a = node_with_steady_ha_pair();
+    let mut shard_of_a = build_node_with_healthy_ha_pair();
     let mut shard_of_b = Node::new();
     assert!([7, 22, 37].into_iter().all(|at| shard_of_b.write_ha_replica_scrape("b", at, at)));
     assert!(
@@ -263,8 +263,8 @@ fn ha_deadlock_across_two_shards_is_resolved_by_replica_name() {
 }
 
 #[test]
-fn standby_only_series_is_stored_from_its_second_sample() {
-    let mut node = node_with_steady_ha_pair();
+fn series_sent_only_by_the_ha_standby_is_stored_from_its_second_sample() {
+    let mut node = build_node_with_healthy_ha_pair();
     for at in [60, 75, 90] {
         let standby_time = (at + 7) * SECOND;
         assert!(node.write_ha_replica_scrape("a", at, at));
@@ -282,7 +282,7 @@ fn standby_only_series_is_stored_from_its_second_sample() {
 /// Simulates an HA pair scraping a target that exposes the metric `old`, then `new` from
 /// `change_at` on, and `old` again a minute later. The active replica stops at `failure_at`. Times
 /// are in seconds.
-fn simulate_series_change(change_at: i64, failure_at: i64) -> Node {
+fn simulate_ha_pair_scraping_renamed_metric(change_at: i64, failure_at: i64) -> Node {
     let exposed = |at| if (change_at..change_at + 60).contains(&at) { "new" } else { "old" };
     let mut node = Node::new();
     let mut next = [("a", 0), ("b", 7)];
@@ -303,13 +303,13 @@ fn simulate_series_change(change_at: i64, failure_at: i64) -> Node {
 }
 
 #[test]
-fn a_series_and_its_successor_are_never_live_together() {
+fn ha_pair_never_has_old_and_renamed_series_live_at_the_same_time() {
     // The standby is the first to see a series change at 50 s, and the active replica is the first
     // to see one at 55 s.
     for (change, death) in
         [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
     {
-        let node = simulate_series_change(change, death);
+        let node = simulate_ha_pair_scraping_renamed_metric(change, death);
         assert_eq!(node.active_ha_replica().as_deref(), Some(if death < 240 { "b" } else { "a" }));
         let stored = [node.stored_samples("old"), node.stored_samples("new")];
         for at in (0..240).map(|at| at * SECOND) {
@@ -322,7 +322,7 @@ fn a_series_and_its_successor_are_never_live_together() {
 
 #[test]
 fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(
         node.write_ha_replica_scrape("a", 60, 60)
             && node.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
@@ -333,7 +333,7 @@ fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
 
 #[test]
 fn retries_of_the_active_replica_do_not_delay_a_failover() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     for now in 67..78 {
         assert!(node.write_ha_replica_scrape("a", now, 45) && !node.write_ha_replica_scrape("b", now, 67));
     }
@@ -341,7 +341,7 @@ fn retries_of_the_active_replica_do_not_delay_a_failover() {
 }
 
 #[test]
-fn standby_continues_a_new_series_after_a_leader_change() {
+fn ha_standby_takes_over_a_new_series_after_a_raft_leader_change() {
     let mut node = Node::new();
     assert!(node.write_ha_replica_scrape("a", 0, 0) && node.write_ha_replica_scrape("b", 3, 3));
     node.begin_new_term();
@@ -354,10 +354,10 @@ fn standby_continues_a_new_series_after_a_leader_change() {
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 23, 33]);
 }
 
-/// Returns [`node_with_steady_ha_pair`] after the active replica has sent a staleness marker at 60
+/// Returns [`build_node_with_healthy_ha_pair`] after the active replica has sent a staleness marker at 60
 /// s, in one request with the samples `others`.
-fn ha_pair_with_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
-    let mut node = node_with_steady_ha_pair();
+fn build_node_after_ha_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(node.write_ha_replica_samples(
         "a",
         60_000,
@@ -367,27 +367,27 @@ fn ha_pair_with_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
 }
 
 #[test]
-fn staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
+fn ha_staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
     let one = 1.0_f64.to_bits();
     for (name, bits, is_stored) in
         [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
     {
-        let mut earlier = node_with_steady_ha_pair();
+        let mut earlier = build_node_with_healthy_ha_pair();
         assert!(earlier.write_ha_replica_samples("a", 60_000, &[(name, 60_000, bits)]));
         assert!(earlier.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-        for node in [ha_pair_with_staleness_marker(&[(name, 60_000, bits)]), earlier] {
+        for node in [build_node_after_ha_staleness_marker(&[(name, 60_000, bits)]), earlier] {
             assert_eq!(node.stored_sample_seconds("x_total").contains(&60), is_stored, "{name}");
         }
     }
 }
 
 #[test]
-fn deferred_staleness_marker_is_stored_once_the_standby_confirms_it_or_stops_writing() {
-    let mut confirmed = ha_pair_with_staleness_marker(&[]);
+fn deferred_staleness_marker_is_stored_once_the_ha_standby_confirms_it_or_stops_writing() {
+    let mut confirmed = build_node_after_ha_staleness_marker(&[]);
     for _retry in 0..2 {
         assert!(confirmed.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
     }
-    let mut alone = ha_pair_with_staleness_marker(&[]);
+    let mut alone = build_node_after_ha_staleness_marker(&[]);
     assert!([75_000, 90_000].into_iter().all(|at| alone.write_ha_replica_samples("a", at, &[("up", at, 0)])));
     for node in [confirmed, alone] {
         assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60]);
@@ -398,11 +398,11 @@ fn deferred_staleness_marker_is_stored_once_the_standby_confirms_it_or_stops_wri
 /// A temporary fault of a simulated Prometheus.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
-    /// The replica neither scrapes nor sends, and loses its queue.
+    /// The Prometheus replica neither scrapes nor sends, and loses its remote write queue.
     Killed,
-    /// The replica neither scrapes nor sends, but keeps its queue.
+    /// The Prometheus replica neither scrapes nor sends, but keeps its remote write queue.
     Paused,
-    /// The replica scrapes but does not send.
+    /// The Prometheus replica scrapes, but queues the samples instead of sending them.
     Delayed,
 }
 
@@ -411,7 +411,7 @@ proptest! {
 
     /// Only one replica is faulty in each period, so the target is scraped at all times.
     #[test]
-    fn two_faulty_replicas_yield_one_monotonic_counter(
+    fn ha_pair_with_alternating_faults_yields_one_monotonic_counter(
         interval in prop::sample::select(vec![5 * SECOND, 15 * SECOND, 60 * SECOND]),
         (phase, skew) in (0..60_i64, prop::sample::select(vec![-5 * SECOND, 0, 5 * SECOND])),
         faults in prop::collection::vec((0..2_usize, prop::sample::select(vec![Fault::Killed, Fault::Paused, Fault::Delayed]), 1..200_i64), 6),

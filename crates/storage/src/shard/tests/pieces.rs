@@ -100,11 +100,11 @@ proptest! {
 }
 
 fn request_selecting_all_series() -> SelectRequest {
-    select_request(all_series_matchers(), TimeRange::ALL)
+    build_series_select_request(all_series_matchers(), TimeRange::ALL)
 }
 
 #[test]
-fn scrape_batch_of_series_refs_is_not_split_and_oversized_series_is_rejected() {
+fn large_scrape_of_known_series_fits_one_log_entry_and_oversized_series_is_rejected() {
     let mut request =
         build_shard_write_batch(&[(0, vec![(START, 1)])], Some(ScrapeMark { target: 1, timestamp: START }));
     request.series = vec![ShardSeries::Known(model::SeriesRef(1)); 150_000];
@@ -133,10 +133,10 @@ fn leader_change_during_a_split_batch_yields_a_retryable_error() {
     );
 }
 
-/// A failed apply leaves the head in an undefined state. Reloading the stored state and replaying
-/// the log restores it.
+/// A Raft log entry that fails to apply leaves the head in an undefined state. Reloading the stored
+/// state and replaying the log restores it.
 #[test]
-fn a_shard_is_loaded_again_after_a_failure() {
+fn shard_recovers_from_a_failed_log_apply_by_reloading_and_replaying() {
     let mut node = Node::new();
     node.write_batch(build_shard_write_batch(&[(0, vec![(START, 1)])], None));
     node.shard.flush().unwrap();

@@ -17,7 +17,7 @@ fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &
     let with_data = samples.iter().filter(|(_, samples)| samples.iter().any(|(_, bits)| is_data(bits)));
     let expected: BTreeSet<&Labels> = with_data.map(|(labels, _)| labels).collect();
 
-    let request = select_request(matchers.to_vec(), range);
+    let request = build_series_select_request(matchers.to_vec(), range);
     let reader = node.shard.series_reader();
     let found = reader.series(&request, 0).unwrap();
     assert_eq!(found.iter().collect::<BTreeSet<_>>(), expected, "series in {range:?}");
@@ -46,9 +46,9 @@ fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
 }
 
 #[test]
-fn inline_reads_give_up_if_they_would_block_or_take_long() {
+fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
     let mut node = Node::new();
-    // Use values for which `build_batch` adds no start timestamps.
+    // Use a sample value for which `build_shard_write_batch` adds no start timestamps.
     let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
     for sample in &samples {
         node.write_batch(build_shard_write_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
@@ -56,7 +56,7 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
 
     let reader = node.shard.series_reader();
     let count = |op, allowance| {
-        let request = select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
+        let request = build_series_select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
         let read = || {
             let mut series = reader.select(&request)?;
             let mut data = SeriesData::default();
@@ -69,7 +69,7 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
         request.budget.try_run_on_shared_thread(allowance, read).map(Result::unwrap)
     };
     let values = |until| {
-        let request = select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
+        let request = build_series_select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
         request
             .budget
             .try_run_on_shared_thread(100, || reader.label_values(&request, "__name__", 0))
@@ -89,8 +89,8 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
     assert_eq!((count(MatchOp::Equal, 10_000), values(40)), (None, None));
 }
 
-/// The only series with a sample in the range is the oldest one, and more series than fit in one
-/// chunk of candidates are checked before it.
+/// Only the oldest series has a sample in the queried range. The label query checks candidate
+/// series in batches, and must get through more than one batch to reach that series.
 #[test]
 fn label_value_is_found_if_one_series_among_thousands_has_samples() {
     let mut node = Node::new();
@@ -103,7 +103,7 @@ fn label_value_is_found_if_one_series_among_thousands_has_samples() {
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
         let range = TimeRange::from_inclusive_bounds(START + time, START + time);
         assert_eq!(
-            node.shard.series_reader().label_values(&select_request(Vec::new(), range), "job", 0).unwrap(),
+            node.shard.series_reader().label_values(&build_series_select_request(Vec::new(), range), "job", 0).unwrap(),
             jobs
         );
         assert_label_queries_match_samples(&node, range, &[Matcher::equal("job", "b")]);
@@ -189,8 +189,8 @@ fn series_that_ended_leave_memory_within_the_day() {
     let in_head = |node: &Node| node.shard.state.read().head.series.len();
     assert_eq!(in_head(&node), 2005);
 
-    // Evicted series stay in memory while log replay may refer to them, which ends after two more
-    // flushes.
+    // Series evicted from the head stay in memory as long as a replay of the Raft log may refer to
+    // them, which is until two more flushes have happened.
     advance_minutes(&mut node, 61);
     advance_minutes(&mut node, 1);
     advance_minutes(&mut node, 1);
@@ -290,8 +290,8 @@ fn ended_series_of_an_idle_shard_leave_memory() {
     }
 }
 
-/// While the old database files remain, the deleted samples are still on disk, so the tombstones
-/// are kept and the caller gets an error.
+/// If the database compaction fails, the deleted samples are still on disk in its old files, so the
+/// tombstones are kept and the purge returns an error.
 #[test]
 fn tombstones_are_kept_while_compaction_fails() {
     let mut node = Node::new();

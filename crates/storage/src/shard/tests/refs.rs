@@ -45,7 +45,7 @@ fn series_refs_are_validated_and_stable_across_restarts() {
 }
 
 #[test]
-fn epochs_and_placement_ranges_are_enforced() {
+fn shard_rejects_writes_with_wrong_shard_map_epoch_or_key_range() {
     let mut node = Node::new();
     let entry = node.shard.build_shard_key_range_entry(Epoch(4), 0, 70, START);
     node.append_and_apply_log_entry(entry);

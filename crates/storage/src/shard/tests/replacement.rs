@@ -8,7 +8,7 @@ fn write_floats(node: &mut Node, name: &str, samples: &[(i64, f64)]) {
 }
 
 fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
-    let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+    let request = build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
     let mut series = source.select(&request).unwrap();
     let mut data = SeriesData::default();
     let mut values = Vec::new();
@@ -71,7 +71,7 @@ fn a_read_during_a_sample_replacement_waits_for_the_new_samples() {
     begin_sample_replacement(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::ALL);
 
     let reader = node.shard.series_reader();
-    let inline_request = select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
+    let inline_request = build_series_select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
     let has_failed = inline_request
         .budget
         .try_run_on_shared_thread(u64::MAX - 1, || reader.select(&inline_request).is_err());
@@ -87,7 +87,7 @@ fn a_read_during_a_sample_replacement_waits_for_the_new_samples() {
 }
 
 #[test]
-fn replacement_affects_only_series_with_exactly_the_given_labels() {
+fn sample_replacement_affects_only_series_with_exactly_the_given_labels() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START, 1.0)]);
     begin_sample_replacement(&mut node, 1, &[("__name__", "m")], TimeRange::ALL);
@@ -96,7 +96,7 @@ fn replacement_affects_only_series_with_exactly_the_given_labels() {
 }
 
 #[test]
-fn a_staleness_marker_among_the_new_samples_is_stored() {
+fn staleness_marker_among_replacement_samples_is_stored() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START - 2000, 1.0), (START - 1000, 1.0), (START, 1.0)]);
     begin_sample_replacement(

@@ -7,7 +7,7 @@ use crate::{SelectorTable, SeriesFloors, SeriesSelector};
 
 const FIRST_DAY_START: i64 = 20_000 * DAY_MS;
 
-fn write_daily_samples(node: &mut Node, tenant: &str, name: &str, days: std::ops::Range<i64>) -> ShardReport {
+fn write_one_sample_per_day(node: &mut Node, tenant: &str, name: &str, days: std::ops::Range<i64>) -> ShardReport {
     let samples = days.map(|day| (FIRST_DAY_START + day * DAY_MS + 5, 1.0)).collect();
     node.write_batch(ShardBatch {
         tenant: TenantId::new(tenant).ok(),
@@ -21,7 +21,7 @@ fn format_sample_counts_per_metric(node: &Node, tenant: &str, days: i64) -> Stri
     let range = TimeRange::from_inclusive_bounds(FIRST_DAY_START, FIRST_DAY_START + days * DAY_MS - 2);
     let request = SelectRequest {
         tenant: TenantId::new(tenant).unwrap(),
-        ..select_request(all_series_matchers(), range)
+        ..build_series_select_request(all_series_matchers(), range)
     };
     let counts: BTreeMap<_, _> = sample_counts(node, &request)
         .unwrap()
@@ -58,20 +58,20 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
         );
     };
 
-    for store in [|_: &mut Node| (), Node::make_past_days_sealable, Node::write_past_days_to_day_files] {
+    for store in [|_: &mut Node| (), Node::advance_time_and_flush_for_day_file_compaction, Node::write_past_days_to_day_files] {
         let mut node = Node { now: FIRST_DAY_START + 6 * DAY_MS, ..Node::new() };
         for (tenant, name) in
             ["t1", "t2"].into_iter().flat_map(|tenant| ["long", "short", "other"].map(|name| (tenant, name)))
         {
-            write_daily_samples(&mut node, tenant, name, 0..5);
+            write_one_sample_per_day(&mut node, tenant, name, 0..5);
         }
-        write_daily_samples(&mut node, "t1", "ended", 0..1);
+        write_one_sample_per_day(&mut node, "t1", "ended", 0..1);
         store(&mut node);
 
         node.append_and_apply_log_entry(node.shard.build_per_series_retention_entry(&floors, node.now));
         check(&node);
         assert_eq!(
-            write_daily_samples(&mut node, "t1", "short", 0..5).rejected,
+            write_one_sample_per_day(&mut node, "t1", "short", 0..5).rejected,
             [(RejectReason::TooOld, 3)].into()
         );
 
@@ -90,7 +90,7 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
         );
         let all = SelectRequest {
             tenant: TenantId::new("t1").unwrap(),
-            ..select_request(all_series_matchers(), TimeRange::ALL)
+            ..build_series_select_request(all_series_matchers(), TimeRange::ALL)
         };
         assert_eq!(
             sample_counts(&node, &all).unwrap().values().sum::<usize>(),
@@ -103,15 +103,15 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
 /// Returns a node with five days of the metrics `long` and `short`, and the first day of `ended`.
 fn node_with_five_days_of_samples() -> Node {
     let mut node = Node { now: FIRST_DAY_START + 6 * DAY_MS, ..Node::new() };
-    write_daily_samples(&mut node, "t1", "long", 0..5);
-    write_daily_samples(&mut node, "t1", "short", 0..5);
-    write_daily_samples(&mut node, "t1", "ended", 0..1);
+    write_one_sample_per_day(&mut node, "t1", "long", 0..5);
+    write_one_sample_per_day(&mut node, "t1", "short", 0..5);
+    write_one_sample_per_day(&mut node, "t1", "ended", 0..1);
     node
 }
 
-/// Returns retention floors that expire the samples before `day` for all metrics except the one
+/// Returns retention cutoffs that expire the samples before `day` for all metrics except the one
 /// named `long`.
-fn retention_floors_except_metric_named_long(day: i64) -> SeriesFloors {
+fn retention_cutoffs_exempting_metric_named_long(day: i64) -> SeriesFloors {
     let long = SeriesSelector { tenant: None, matchers: vec![Matcher::equal("__name__", "long")] };
     SeriesFloors(vec![SelectorTable(vec![
         (long, i64::MIN),
@@ -121,7 +121,7 @@ fn retention_floors_except_metric_named_long(day: i64) -> SeriesFloors {
 
 #[test]
 fn extending_retention_does_not_bring_back_expired_samples() {
-    for store in [|_: &mut Node| (), Node::make_past_days_sealable, Node::write_past_days_to_day_files] {
+    for store in [|_: &mut Node| (), Node::advance_time_and_flush_for_day_file_compaction, Node::write_past_days_to_day_files] {
         for remove in [|_: &mut Node| (), Node::write_past_days_to_day_files] {
             let mut node = node_with_five_days_of_samples();
             store(&mut node);
@@ -130,14 +130,14 @@ fn extending_retention_does_not_bring_back_expired_samples() {
             );
             node.append_and_apply_log_entry(
                 node.shard.build_per_series_retention_entry(
-                    &retention_floors_except_metric_named_long(3),
+                    &retention_cutoffs_exempting_metric_named_long(3),
                     node.now,
                 ),
             );
             remove(&mut node);
 
-            assert!(node.shard.would_lower_retention_floors(&retention_floors_except_metric_named_long(2)));
-            assert!(!node.shard.would_lower_retention_floors(&retention_floors_except_metric_named_long(4)));
+            assert!(node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(2)));
+            assert!(!node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(4)));
             for floor in node.shard.distinct_retention_floors() {
                 node.append_and_apply_log_entry(
                     node.shard.build_delete_expired_samples_entry(floor, node.now),
@@ -150,7 +150,7 @@ fn extending_retention_does_not_bring_back_expired_samples() {
             assert_eq!(format_sample_counts_per_metric(&node, "t1", 5), "long=4 short=2 ");
 
             // Samples can be imported again into the time range whose samples had expired.
-            write_daily_samples(&mut node, "t1", "short", 0..2);
+            write_one_sample_per_day(&mut node, "t1", "short", 0..2);
             node.crash_and_recover();
             node.write_past_days_to_day_files();
             assert_eq!(format_sample_counts_per_metric(&node, "t1", 5), "long=4 short=4 ");
@@ -164,18 +164,18 @@ fn expired_series_are_removed_even_when_disk_space_is_low() {
     node.write_past_days_to_day_files();
     let day = FIRST_DAY_START / DAY_MS;
     let expired =
-        node.shard.estimate_expired_series_bytes(day, &retention_floors_except_metric_named_long(3)).unwrap();
+        node.shard.estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3)).unwrap();
     assert!(0 < expired && expired < node.shard.disk_bytes_of_day(day));
 
     node.shard.compaction.space.available.store(0, Ordering::Relaxed);
     node.shard.compaction.space.free.store(node.shard.disk_bytes_of_day(day), Ordering::Relaxed);
     node.append_and_apply_log_entry(
-        node.shard.build_per_series_retention_entry(&retention_floors_except_metric_named_long(3), node.now),
+        node.shard.build_per_series_retention_entry(&retention_cutoffs_exempting_metric_named_long(3), node.now),
     );
     node.write_past_days_to_day_files();
     assert_eq!(node.shard.metrics.expired_samples.get(), 4);
     assert_eq!(
-        node.shard.estimate_expired_series_bytes(day, &retention_floors_except_metric_named_long(3)).unwrap(),
+        node.shard.estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3)).unwrap(),
         0
     );
 }

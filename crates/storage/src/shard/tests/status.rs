@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn label_values_count_once_however_many_shards_have_them() {
+fn tsdb_status_counts_each_label_value_once_across_shards() {
     let (kv, store) = memory_store(StoreConfig::default());
     let other = TenantId::new("other").unwrap();
     for (shard, series) in [(0, 0..5), (1, 5..9)] {

@@ -31,9 +31,10 @@ impl Model {
         kept == bits
     }
 
-    /// Returns the sample's `bits`, or 0 if the sample is a staleness marker that is older than the
-    /// series' newest sample or than `later`. Such out-of-order markers are tested in `order.rs`.
-    fn replace_out_of_order_marker(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
+    /// Returns the sample's value `bits`, but replaces a staleness marker with 0 if it is out of
+    /// order: older than the series' newest sample or than the timestamp `later`. Such markers are
+    /// tested in `order.rs`.
+    fn replace_out_of_order_staleness_marker_with_zero(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
         let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
         if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
     }
@@ -137,7 +138,7 @@ fn arb_shard_operation() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn assert_reads_match_model(node: &Node, expected: &Model) {
+fn assert_shard_reads_match_reference_model(node: &Node, expected: &Model) {
     assert_eq!(
         node.query_samples(all_series_matchers(), TimeRange::ALL),
         expected.samples_in_range(TimeRange::ALL)
@@ -152,15 +153,15 @@ fn assert_reads_match_model(node: &Node, expected: &Model) {
     instance_samples.retain(|l, _| l.get("instance") == Some("h:2"));
     assert_eq!(node.query_samples(one_instance, TimeRange::ALL), instance_samples);
     for range in [TimeRange::ALL, partial_range] {
-        check_projection_and_digest(node, range, &expected.samples_in_range(range));
+        assert_newest_sample_reads_and_label_summary(node, range, &expected.samples_in_range(range));
     }
 }
 
-/// Asserts that a newest-sample projection returns the newest sample of each `expected` series, and
-/// that the shard's label digest matches all their labels.
-fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
+/// Asserts that a read of only the newest samples returns the newest sample of each `expected`
+/// series, and that the shard's summary of label values (its label digest) covers all their labels.
+fn assert_newest_sample_reads_and_label_summary(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
     let reader = node.shard.series_reader();
-    let request = select_request(all_series_matchers(), range);
+    let request = build_series_select_request(all_series_matchers(), range);
     let projection =
         model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
@@ -185,7 +186,7 @@ fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMa
     assert!(expected.keys().flatten().all(|(name, value)| digest.may_match(&Matcher::equal(name, value))));
 }
 
-fn run_steps_against_model(steps: Vec<Step>) {
+fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
     let mut node = Node::new();
     // Start the clock late enough that no sample is ahead of it. A separate test covers samples
     // from the future.
@@ -203,7 +204,7 @@ fn run_steps_against_model(steps: Vec<Step>) {
                         original.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
                     let later = same.map(|(timestamp, _)| *timestamp).max().unwrap();
                     samples.iter_mut().for_each(|sample| {
-                        sample.1 = expected.replace_out_of_order_marker(*i, *sample, later)
+                        sample.1 = expected.replace_out_of_order_staleness_marker_with_zero(*i, *sample, later)
                     });
                 }
 
@@ -240,7 +241,7 @@ fn run_steps_against_model(steps: Vec<Step>) {
             Step::Scrape(target, timestamp, mut series) => {
                 let mark = ScrapeMark { target, timestamp };
                 for (i, bits) in &mut series {
-                    *bits = expected.replace_out_of_order_marker(*i, (timestamp, *bits), timestamp);
+                    *bits = expected.replace_out_of_order_staleness_marker_with_zero(*i, (timestamp, *bits), timestamp);
                     expected.add_sample(*i, timestamp, *bits);
                 }
                 // A sample that is rejected as a duplicate still counts as scraped.
@@ -300,7 +301,7 @@ fn run_steps_against_model(steps: Vec<Step>) {
                 node.shard.purge_deleted_samples().unwrap();
             }
             Step::Seal(steps) => {
-                node.make_past_days_sealable();
+                node.advance_time_and_flush_for_day_file_compaction();
                 (0..steps).all(|_| node.shard.run_maintenance_step(0).unwrap().has_more);
             }
             Step::Crash => node.crash_and_recover(),
@@ -309,7 +310,7 @@ fn run_steps_against_model(steps: Vec<Step>) {
                 node.advance_shard_clock();
             }
         }
-        assert_reads_match_model(&node, &expected);
+        assert_shard_reads_match_reference_model(&node, &expected);
     }
 
     node.now += 3 * DAY_MS;
@@ -318,10 +319,10 @@ fn run_steps_against_model(steps: Vec<Step>) {
 
     let mut other = node.new_replica_from_log_replay();
     assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
-    assert_reads_match_model(&other, &expected);
+    assert_shard_reads_match_reference_model(&other, &expected);
     other.write_past_days_to_day_files();
     for replica in [&node, &other] {
-        assert_reads_match_model(replica, &expected);
+        assert_shard_reads_match_reference_model(replica, &expected);
         assert_eq!(replica.kv.list_keys(Family::Pages), [[0; 0]; 0], "all days are in files");
     }
     assert_eq!(node.day_file_names(), other.day_file_names(), "equal samples, equal files");
@@ -331,17 +332,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn shard_matches_model_over_random_steps(steps in proptest::collection::vec(arb_shard_operation(), 1..40)) {
-        run_steps_against_model(steps);
+    fn shard_matches_reference_model_over_random_operations(steps in proptest::collection::vec(arb_shard_operation(), 1..40)) {
+        run_operations_on_shard_and_reference_model(steps);
     }
 }
 
-/// A target can stop owning a series without writing a staleness marker, if the series has a sample
-/// newer than the scrape that lacks it. That change must survive a restart.
+/// A series that disappears from a scrape gets no staleness marker if it has a sample newer than
+/// that scrape. It still stops belonging to the target, and that change must survive a restart.
 #[test]
-fn target_losing_a_series_without_a_staleness_marker_survives_a_restart() {
+fn series_dropped_by_its_target_without_a_staleness_marker_stays_dropped_after_a_restart() {
     let at = START + 60_000;
-    run_steps_against_model(vec![
+    run_operations_on_shard_and_reference_model(vec![
         Step::Scrape(1, START, BTreeMap::from([(6, 0)])),
         Step::Write(vec![(0, vec![(START, 0)]), (6, vec![(at, 0)])]),
         Step::Flush,
@@ -379,16 +380,16 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
         }
         if k % 300 == 299 {
             node.crash_and_recover();
-            assert_reads_match_model(&node, &expected);
+            assert_shard_reads_match_reference_model(&node, &expected);
         }
     }
 
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     let pages = node.kv.list_keys(Family::Pages).len();
     assert!(pages < 40, "small pages were compacted, {pages} are left");
     let bytes: usize = node.log.iter().map(Vec::len).sum();
-    // The size limit allows for the test's start timestamps, which change erratically, unlike those
-    // of a real counter.
+    // The bound on the log's size is generous because this test's start timestamps change
+    // erratically, unlike those of a real counter, and so compress badly.
     assert!(bytes < 900 * 2 * 100, "entries are small: {bytes}");
 }
 
@@ -447,13 +448,13 @@ fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
         }
     }
 
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     node.crash_and_recover();
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
 }
 
 #[test]
-fn ended_days_are_sealed_and_stay_readable() {
+fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
     let mut node = Node::new();
     let mut expected = Model::default();
 
@@ -482,7 +483,7 @@ fn ended_days_are_sealed_and_stay_readable() {
         node.advance_shard_clock();
         node.shard.flush().unwrap();
         while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-        assert_reads_match_model(&node, &expected);
+        assert_shard_reads_match_reference_model(&node, &expected);
     }
 
     assert!(!node.kv.list_keys(Family::Index).is_empty());
@@ -495,34 +496,35 @@ fn ended_days_are_sealed_and_stay_readable() {
     let names = node
         .shard
         .series_reader()
-        .label_values(&select_request(Vec::new(), first_day), "__name__", 0)
+        .label_values(&build_series_select_request(Vec::new(), first_day), "__name__", 0)
         .unwrap();
     assert_eq!(names, ["m0", "m1", "m2", "m3"]);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     assert_eq!(
         node.shard
             .series_reader()
-            .label_values(&select_request(Vec::new(), first_day), "__name__", 2)
+            .label_values(&build_series_select_request(Vec::new(), first_day), "__name__", 2)
             .unwrap(),
         ["m0", "m1"]
     );
 
-    // An out-of-order sample reopens a sealed day.
+    // Writing an out-of-order sample into a past day that is already sealed must make that day
+    // writable again.
     let old_timestamp = START - 1_000_000;
     expected.add_sample(11, old_timestamp, 5);
     node.write_batch(build_shard_write_batch(&[(11, vec![(old_timestamp, 5)])], None));
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     node.now += crate::head::arrivals::QUIET_MS;
     node.advance_shard_clock();
     node.shard.flush().unwrap();
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
 
-    // The retention floor drops whole days.
+    // Raising the oldest retained time (the retention floor) drops whole days of samples.
     let floor = START + DAY_MS;
     let entry = node.shard.build_retention_floor_entry(floor, node.now);
     node.append_and_apply_log_entry(entry);
@@ -581,16 +583,16 @@ fn deleted_samples_are_removed_from_disk() {
     assert!(stats.pages > 0 && stats.freed_bytes > 0, "{stats:?}");
     assert!(size(&node) < original_size * 4 / 5, "{} of {original_size} bytes are left", size(&node));
     assert_eq!(deletions(&node), 0);
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
 
     // A deleted series can be written again, even at a deleted timestamp.
     expected.add_sample(0, START, 77);
     assert!(node.write_batch(build_shard_write_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    assert_reads_match_model(&node, &expected);
+    assert_shard_reads_match_reference_model(&node, &expected);
     assert_eq!(node.shard.purge_deleted_samples().unwrap(), CleanupStats::default());
 }
 

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::apply_write::apply_write_entry_to_head;
 use super::outcome::{ApplyError, ApplyOutcome, ApplyScratch, BatchOutcome};
 use crate::entry::{self, Decision, Entry, mix_number_into_hash};
-use crate::head::{Head, day_of};
+use crate::head::{Head, day_number_of_timestamp};
 use crate::shard::replacement::is_sample_replacement_end_marker;
 
 /// Applies the encoded log entry `bytes`, whose log index is `index`, to `head`. After an error the
@@ -28,7 +28,7 @@ pub(crate) fn apply_log_entry(
     bytes: &[u8],
     scratch: &mut ApplyScratch,
 ) -> Result<ApplyOutcome, ApplyError> {
-    let (entry_head, entry) = entry::decode(bytes)?;
+    let (entry_head, entry) = entry::decode_log_entry(bytes)?;
     let is_write = matches!(entry, Entry::Write(_));
     let mut applied = ApplyOutcome {
         header: entry_head,
@@ -70,7 +70,7 @@ pub(crate) fn apply_log_entry(
             }
             Decision::Retention { floor } => {
                 head.floor = floor;
-                head.day_arrivals.remove_days_before(day_of(floor));
+                head.day_arrivals.remove_days_before(day_number_of_timestamp(floor));
             }
             Decision::SeriesFloors(floors) => {
                 head.series_floors = floors.into();
@@ -80,7 +80,7 @@ pub(crate) fn apply_log_entry(
                 head.changes.completes_day |= sources.is_empty() || !closed.is_empty();
                 closed.retain(|id| head.sources.exists_and_is_not_retired(*id));
                 closed.into_iter().for_each(|id| head.close_open_sample_tile(id, index));
-                sources.into_iter().for_each(|id| head.retire_evicted_scrape_source(id, index));
+                sources.into_iter().for_each(|id| head.retire_target_if_all_series_evicted(id, index));
             }
             Decision::Evict { refs } if refs.is_empty() => head.finalize_series_evictions(index),
             Decision::Evict { refs } => {

@@ -16,10 +16,10 @@ use crate::head::exemplars::ExemplarDecision;
 use crate::head::rows::{append_histogram_to_head, append_sample_row_to_head};
 use crate::head::slots::{iter_set_bits, set_bit};
 use crate::head::source::{NO_SERIES, Slot, Source};
-use crate::head::{Head, day_of};
+use crate::head::{Head, day_number_of_timestamp};
 
-/// The maximum number of source ids (one per target) or series slots that a log entry may skip.
-/// Entries that were built but never committed leave such gaps.
+/// The maximum number of ids that a log entry may skip when it creates a series or a series group
+/// (source). Ids are skipped when an earlier entry that allocated them was never committed.
 const MAX_GAP: usize = 1 << 20;
 
 /// The series present in a scrape, as a bitmap of series slots for each source (the series of one
@@ -52,7 +52,7 @@ pub(in crate::shard) fn apply_write_entry_to_head(
     scratch: &mut ApplyScratch,
 ) -> Result<(), ApplyError> {
     for def in std::mem::take(&mut write.sources) {
-        create_target_source_in_head(head, &def)?;
+        create_series_group_for_target_in_head(head, &def)?;
     }
     for def in std::mem::take(&mut write.series) {
         create_series_in_head(head, &def)?;
@@ -119,7 +119,7 @@ impl WriteApplier<'_> {
         let Self { head, applied, scratch: work, index_and_clock, .. } = self;
         let row = RowHeader::decode(reader, self.last_timestamp)?;
         self.last_timestamp = row.timestamp;
-        let day = day_of(row.timestamp);
+        let day = day_number_of_timestamp(row.timestamp);
         if self.last_day != Some(day) {
             self.last_day = Some(day);
             applied.days.insert(day);
@@ -131,8 +131,8 @@ impl WriteApplier<'_> {
                 row.source
             )));
         };
-        resolve_row_series_slots(source, &row, &mut work.slots)?;
-        resolve_row_decoding_base_values(source, &row, self.previous_source, work)?;
+        resolve_series_indexes_of_sample_row(source, &row, &mut work.slots)?;
+        look_up_base_values_for_sample_decoding(source, &row, self.previous_source, work)?;
         work.values.clear();
         decode_values(reader, &work.bases, &mut work.values)?;
 
@@ -181,13 +181,13 @@ impl WriteApplier<'_> {
         std::mem::swap(&mut work.previous.0, &mut work.slots);
         std::mem::swap(&mut work.previous.1, &mut work.values);
         self.previous_source = row.source;
-        self.mark_head_source_changed(row.source);
+        self.mark_target_unflushed_and_close_full_sample_buffer(row.source);
         Ok(())
     }
 
     /// Marks a source (the series of one target) as changed, and closes its tile (its recent rows
     /// of samples) if the tile is full.
-    fn mark_head_source_changed(&mut self, source: u32) {
+    fn mark_target_unflushed_and_close_full_sample_buffer(&mut self, source: u32) {
         let is_full = self.head.sources[source].is_head_tile_full();
         self.head.mark_target_source_unflushed(source);
         if is_full {
@@ -212,7 +212,7 @@ impl WriteApplier<'_> {
                 write.next_histogram(newest)?;
             check_series_slot_exists(self.head, id, slot)?;
 
-            self.applied.days.insert(day_of(timestamp));
+            self.applied.days.insert(day_number_of_timestamp(timestamp));
             self.head.record_delayed_sample_arrival(id, &[slot], timestamp, self.index_and_clock.1);
             self.head.rewind_far_future_series_timestamps(id, &[slot], timestamp, self.index_and_clock);
             let source = &mut self.head.sources[id];
@@ -229,7 +229,7 @@ impl WriteApplier<'_> {
             if let Some(seen) = &mut seen {
                 set_bit(seen.entry(id).or_default(), slot);
             }
-            self.mark_head_source_changed(id);
+            self.mark_target_unflushed_and_close_full_sample_buffer(id);
         }
         Ok(())
     }
@@ -272,10 +272,11 @@ impl WriteApplier<'_> {
         }
 
         let seen: Vec<(u32, Vec<u64>)> = seen.into_iter().collect();
-        // Each source (group of series in the head) stores which scrape target owns its series, so
-        // the sources of this scrape change even if they get no samples.
+        // Each group of series in the head (source) stores which scrape target last wrote its
+        // series. Mark all groups of this scrape for the next flush, because that can change even
+        // without new samples.
         let target_sources: Vec<u32> =
-            self.head.targets.series_sources_of_scrape_target(mark.target).collect();
+            self.head.targets.series_group_ids_of_scrape_target(mark.target).collect();
         seen.iter()
             .map(|(source, _)| *source)
             .chain(target_sources)
@@ -285,7 +286,7 @@ impl WriteApplier<'_> {
         let missing =
             self.head.targets.record_scrape(mark.target, timestamp_and_clock, &seen, &mut self.head.sources);
         self.head.changes.targets = true;
-        self.applied.days.insert(day_of(mark.timestamp));
+        self.applied.days.insert(day_number_of_timestamp(mark.timestamp));
         self.applied.staleness_markers += missing.len() as u64;
 
         for source_slots in missing.chunk_by(|a, b| a.0 == b.0) {
@@ -301,13 +302,13 @@ impl WriteApplier<'_> {
                 self.index_and_clock,
                 &mut self.scratch.rows,
             );
-            self.mark_head_source_changed(id);
+            self.mark_target_unflushed_and_close_full_sample_buffer(id);
         }
         Ok(())
     }
 }
 
-fn create_target_source_in_head(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
+fn create_series_group_for_target_in_head(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
     let tenant = head.get_or_add_tenant(&def.tenant)?;
     if def.id as usize > head.sources.next_id as usize + MAX_GAP {
         return Err(ApplyError::Inconsistent(format!("source {} is far beyond the last", def.id)));
@@ -374,7 +375,7 @@ fn check_series_slot_exists(head: &Head, source: u32, slot: u32) -> Result<(), A
     Ok(())
 }
 
-fn resolve_row_series_slots(
+fn resolve_series_indexes_of_sample_row(
     source: &Source,
     row: &RowHeader,
     slots: &mut Vec<u32>,
@@ -405,7 +406,7 @@ fn resolve_row_series_slots(
     Ok(())
 }
 
-fn resolve_row_decoding_base_values(
+fn look_up_base_values_for_sample_decoding(
     source: &Source,
     row: &RowHeader,
     previous_source: u32,

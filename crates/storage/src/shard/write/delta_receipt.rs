@@ -2,16 +2,17 @@
 //! timestamp. The receipt identifies the delta that produced the sample, so any leader can
 //! recognise a retry from the stored samples alone.
 //!
-//! A series with a single sender pays for these hashes too: the first delta of a second worker can come at any time, and
-//! may differ from a retry only in nanoseconds that are not stored.
+//! Receipts are stored even for a series with a single sender: the first delta of a second sender
+//! can come at any time, and may differ from a retry only in the nanoseconds of its timestamps,
+//! which are not stored.
 
 use model::seam::{DELTA_RECEIPTS, DeltaOrigin};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::head::source::StoredSample;
 
-/// Receipts that identify an OTLP delta are stored as start timestamps below [`DELTA_RECEIPTS`], at
-/// a distance between these bounds.
+/// The hashes that identify an OTLP delta are stored in a sample's start timestamp, as an offset
+/// below [`DELTA_RECEIPTS`]. These constants are the bounds of that offset.
 const IDENTIFIED_START: i64 = 1 << 20;
 const IDENTIFIED_END: i64 = IDENTIFIED_START + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receipts_round_trip_and_differ_from_real_start_timestamps() {
+    fn otlp_delta_identifiers_round_trip_and_differ_from_real_start_timestamps() {
         for receipt in [
             Receipt::Empty,
             Receipt::Identified { content: 0, point: 0 },

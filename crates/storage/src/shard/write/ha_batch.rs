@@ -1,6 +1,6 @@
-//! The working state for deduplicating a batch from HA pairs of Prometheus replicas: its samples by
-//! pair and replica, the decisions so far, and the deduplicated batch. The state is discarded
-//! unless the whole batch is planned.
+//! The working state for deduplicating a write batch from HA pairs of Prometheus replicas: its
+//! samples by pair and replica, the decisions so far, and the deduplicated batch. The state is
+//! discarded unless the whole batch is accepted for a log entry.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ use crate::entry::SlotId;
 pub(super) struct ReplicaPart<'b> {
     pub(super) replica: &'b HaReplica,
     pub(super) hash: ReplicaHash,
-    /// The indexes of this replica's entries in the batch's list of series.
+    /// The indexes, in the write batch's list of series, of the series that this HA replica sent.
     pub(super) entries: Vec<usize>,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum SeriesKey<'b> {
 /// A series of an HA pair. The batch may list it several times.
 pub(super) struct ListedSeries<'b> {
     pub(super) key: SeriesKey<'b>,
-    /// The index of the first batch entry that lists this series.
+    /// The first index at which the write batch's list of series contains this series.
     pub(super) entry: usize,
     pub(super) series: PairSeries<'b>,
 }
@@ -87,15 +87,17 @@ pub(super) struct PairBatch<'b> {
     /// Whether the batch came through a relay, which forwards for both HA replicas from one queue.
     pub(super) is_relayed: bool,
     pub(super) series: Vec<ListedSeries<'b>>,
-    /// For each batch entry that belongs to an HA pair, the index of its series in `series`.
+    /// For each series listed in the write batch, its index in `series`, or `None` if it does not
+    /// come from an HA pair.
     series_positions: Vec<Option<usize>>,
-    /// Whether each sample is dropped, by [`ReplicaSample::number`].
+    /// For each sample of the write batch, whether HA deduplication drops it. Indexed by
+    /// [`ReplicaSample::number`].
     is_dropped: Vec<bool>,
-    /// The replacement timestamps of staleness markers that are not stored at their original time,
-    /// keyed by [`ReplicaSample::number`].
+    /// The new timestamps of the staleness markers that HA deduplication stores at another time
+    /// than they were sent with, keyed by [`ReplicaSample::number`].
     moved_markers: HashMap<usize, i64>,
-    /// For each batch entry, whether its series is stored from another HA replica. If so, the
-    /// entry's exemplars are dropped too.
+    /// For each series listed in the write batch, whether the stored samples come from the other HA
+    /// replica. If so, the exemplars sent with it are dropped too.
     pub(super) is_written_by_other: Vec<bool>,
     /// The deferred staleness markers, each with its HA pair and batch entry. Their series refs are
     /// filled in once the batch is planned.
@@ -145,20 +147,21 @@ impl<'b> PairBatch<'b> {
         }
     }
 
-    /// Returns the series of a batch entry, if it belongs to an HA pair.
+    /// Returns the deduplication state of the write batch's series at index `entry`, if it comes
+    /// from an HA pair.
     pub(super) fn ha_series_at_batch_index(&self, entry: usize) -> Option<&PairSeries<'b>> {
         Some(&self.series[(*self.series_positions.get(entry)?)?].series)
     }
 
-    /// Returns the samples that one HA replica sent in the batch. Samples outside the accepted time
-    /// range are left out, so that the planner rejects them.
+    /// Returns the samples that one HA replica sent in the write batch. Samples outside the
+    /// accepted time range are left out of deduplication, so that they are rejected later as usual.
     pub(super) fn samples_sent_by_ha_replica(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
         let replica = part.replica;
         let hash = part.hash;
         let mut samples = Vec::with_capacity(part.entries.len());
         for entry in &part.entries {
             let Some(&Some(series)) = self.series_positions.get(*entry) else { continue };
-            for (number, timestamp, value) in samples_of_batch_series(self.batch, *entry) {
+            for (number, timestamp, value) in samples_of_series_in_write_batch(self.batch, *entry) {
                 if self.order.accepted_times.contains(&timestamp) {
                     samples.push(ReplicaSample { number, series, replica, hash, timestamp, value });
                 }
@@ -180,14 +183,16 @@ impl<'b> PairBatch<'b> {
         self.moved_markers.insert(sample.number, timestamp);
     }
 
-    /// Returns the deduplication state of each series, with the index of its first batch entry.
+    /// Returns the HA deduplication state of each series, with the first index at which the write
+    /// batch lists the series.
     pub(super) fn series_deduplication_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
         self.series.iter().map(|listed| (listed.entry, listed.series.state))
     }
 
-    /// Returns the batch without the dropped samples and exemplars (`None` if it is unchanged), and
-    /// how many were dropped. All samples of a series are moved to its first entry in time order,
-    /// whichever replicas sent them.
+    /// Returns the write batch without the samples and exemplars that HA deduplication dropped
+    /// (`None` if it is unchanged), and how many were dropped. If the batch lists a series several
+    /// times, all its samples move to the first occurrence in time order, whichever replicas sent
+    /// them.
     pub(super) fn deduplicated_batch(&self) -> (Option<ShardBatch>, Counts) {
         let batch = self.batch;
         let is_written_by_other =
@@ -203,7 +208,7 @@ impl<'b> PairBatch<'b> {
         let mut samples = Vec::new();
         for (entry, series) in self.series_positions.iter().enumerate() {
             let first = series.map_or(entry, |series| self.series[series].entry);
-            for (number, timestamp, _) in samples_of_batch_series(batch, entry) {
+            for (number, timestamp, _) in samples_of_series_in_write_batch(batch, entry) {
                 if !self.is_dropped[number] {
                     samples.push((
                         first,
@@ -241,19 +246,21 @@ impl<'b> PairBatch<'b> {
     }
 }
 
-/// Returns the index ranges of the floats and of the histograms of a batch entry.
-fn sample_ranges_of_batch_series(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
+/// Returns the index ranges of the floats and of the histograms that belong to the write batch's
+/// series at index `entry`.
+fn sample_index_ranges_of_series_in_batch(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
     let from = entry.checked_sub(1).and_then(|before| batch.ends.get(before)).copied().unwrap_or((0, 0));
     let until = batch.ends.get(entry).copied().unwrap_or(from);
     (from.0 as usize..until.0 as usize, from.1 as usize..until.1 as usize)
 }
 
-/// Returns the samples of a batch entry, each with its [`ReplicaSample::number`].
-fn samples_of_batch_series(
+/// Returns the samples of the write batch's series at index `entry`, each with its index in the
+/// batch ([`ReplicaSample::number`]).
+fn samples_of_series_in_write_batch(
     batch: &ShardBatch,
     entry: usize,
 ) -> impl Iterator<Item = (usize, i64, SampleValue<'_>)> {
-    let (floats, histograms) = sample_ranges_of_batch_series(batch, entry);
+    let (floats, histograms) = sample_index_ranges_of_series_in_batch(batch, entry);
     let floats = floats.filter_map(|number| {
         let sample = batch.samples.get(number)?;
         Some((number, sample.timestamp, SampleValue::Float(sample.value.to_bits())))

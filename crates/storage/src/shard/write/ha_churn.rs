@@ -1,10 +1,11 @@
-//! Keeps an old series and the series that replaces it, as when a label of an info metric changes,
-//! from being live together in the data of an HA pair.
+//! Prevents the deduplicated data of an HA pair from showing both an old series and its replacement
+//! at the same time, as could happen when a label of an info metric changes.
 //!
-//! Half of the time the standby scrapes such a change first. That scrape duplicates one of the
-//! active replica, so it must neither begin the new series ([`FirstSamples`]) nor end the old one.
-//! But if the active replica fails before its own scrape, the standby's staleness marker is the
-//! only one ([`DeferredMarkers`]). The marker of a scrape that may have failed is deferred too.
+//! Half of the time the standby replica scrapes such a change first. Its scrape duplicates one by
+//! the active replica, so it must neither begin the new series ([`FirstSamples`]) nor end the old
+//! one. But if the active replica fails before it scrapes the change, only the standby sends a
+//! staleness marker, so that marker is deferred instead of dropped ([`DeferredMarkers`]). The
+//! marker of a scrape that may have failed is deferred too.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash};
@@ -28,9 +29,9 @@ pub(super) struct FirstSamples {
 }
 
 impl FirstSamples {
-    /// Returns whether this is the first sample of `series`, or a retry of that sample. Returns
-    /// false if there is no capacity left to record it, since the series' second sample could then
-    /// not be recognised.
+    /// Returns whether this is the first sample that an HA standby has sent for `series`, or a
+    /// retry of that sample. Returns false if there is no room to remember it, since the series'
+    /// second sample would otherwise be mistaken for the first.
     pub(super) fn is_first_sample(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
         let key = self.hasher.hash_one(series);
         if let Some(first) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
@@ -57,7 +58,7 @@ pub(super) struct DeferredMarker {
     pub(super) due_ms: i64,
     pub(super) timestamp: i64,
     pub(super) reference: u64,
-    /// Timestamp of the series' newest sample when the marker arrived.
+    /// The timestamp of the series' newest sample at the time when the staleness marker arrived.
     pub(super) newest: i64,
     pub(super) replica: ReplicaHash,
 }
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn second_sample_is_not_mistaken_for_the_first_when_the_table_is_full() {
+    fn full_ha_first_sample_cache_does_not_mistake_a_second_sample_for_the_first() {
         let mut first_samples = FirstSamples::default();
         let now = 1 << 40;
         let mut count = |timestamp, now| {

@@ -27,8 +27,8 @@ use super::planner::PlanContext;
 /// How soon after its staleness marker a series may be evicted from the head, in ms. Its samples
 /// can then no longer be compared with a standby replica's.
 const MIN_EVICTION_DELAY_MS: i64 = 120_000;
-/// The number of series whose scrape schedule a new leader checks to decide whether their sender
-/// was the active replica.
+/// The number of series whose scrape timestamps a new shard leader compares with the stored ones,
+/// to decide whether their sender was the active replica of its HA pair.
 const SCHEDULE_VOTES: usize = 32;
 
 /// Signals that an HA replica's sample cannot be decided yet, so the whole batch must be retried
@@ -67,8 +67,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), MustWait> {
         let mut samples = self.record_ha_writes_and_collect_samples(parts);
-        // Within a scrape, process the live series first, because they show whether the scrape
-        // duplicates another replica's.
+        // Within a scrape, first process the series that already have samples and are not stale,
+        // because they show whether the scrape duplicates that of another HA replica.
         samples.sort_by_key(|sample| {
             let is_live = self.batch.series[sample.series].series.has_samples_and_is_not_stale();
             (
@@ -107,8 +107,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
 
         let mut by_replica: Vec<_> =
             parts.iter().map(|part| (part.replica, self.batch.samples_sent_by_ha_replica(part))).collect();
-        // The HA replica that scrapes first creates the series of a new HA pair, so it should
-        // become the active replica.
+        // Order the HA replicas by their first sample: the one that scrapes first creates the
+        // series of a new HA pair, so it should become the active replica.
         by_replica.sort_by_cached_key(|(_, samples)| {
             samples.iter().map(|sample| sample.timestamp).min().unwrap_or(i64::MAX)
         });
@@ -123,8 +123,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         by_replica.into_iter().flat_map(|(_, samples)| samples).collect()
     }
 
-    /// Returns whether most `samples` fit the scrape schedule of the stored samples, and so may
-    /// come from the replica that wrote those.
+    /// Returns whether the timestamps of most `samples` continue the scrape schedule of the stored
+    /// samples, and so may come from the HA replica that wrote those.
     fn fits_stored_scrape_schedule(&self, samples: &[ReplicaSample<'_>]) -> bool {
         let votes = samples.iter().filter_map(|sample| {
             self.batch.series[sample.series].series.fits_scrape_schedule(sample.timestamp)
@@ -226,8 +226,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         Ok(())
     }
 
-    /// Handles a staleness marker for a series that another replica still scrapes: stores it if its
-    /// own scrape succeeded, and defers it otherwise.
+    /// Handles an HA replica's staleness marker for a series that another replica still scrapes:
+    /// stores the marker if the scrape that produced it succeeded, and defers it otherwise.
     fn store_or_defer_staleness_marker(
         &mut self,
         marker: &ReplicaSample<'b>,
@@ -245,7 +245,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     /// whether this made the standby the active replica.
     fn try_fail_over(&mut self, sample: &ReplicaSample<'_>) -> bool {
         let has_failed_over =
-            self.pair.fail_over_if_overdue(&sample.replica.name, sample.timestamp, self.context.now_ms);
+            self.pair.fail_over_to_standby_if_overdue(&sample.replica.name, sample.timestamp, self.context.now_ms);
         if has_failed_over {
             self.report_failover(sample.replica);
         }

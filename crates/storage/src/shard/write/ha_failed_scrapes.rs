@@ -1,8 +1,8 @@
 //! Distinguishes a staleness marker for a series that has really ended from one caused by a failed
 //! scrape, for which another HA replica may have samples.
 //!
-//! A scrape has succeeded if it has a sample of the same target, in the batch or stored. Without one it may have failed, or
-//! its other samples may be in another request.
+//! A scrape has succeeded if the write batch or storage has a sample of the same target and
+//! timestamp. Otherwise it may have failed, or its other samples may be in another request.
 
 use hashbrown::{HashMap, HashSet};
 use model::seam::ShardSeries;
@@ -14,8 +14,8 @@ use super::plan_order::SampleValue;
 use super::planner::{Resolved, scrape_source_hash};
 use crate::head::Head;
 
-/// Determines which scrapes at one timestamp succeeded. Nothing is looked up until a staleness
-/// marker needs it.
+/// Determines lazily which scrapes at one timestamp succeeded. The samples are only examined when a
+/// staleness marker of such a scrape has to be classified.
 pub(super) struct ScrapeOutcomes<'a, 'b> {
     samples: &'a [ReplicaSample<'b>],
     /// The HA replica and target key of each scrape that the write batch's samples show to have

@@ -19,15 +19,15 @@ const TIE_BREAK_MS: i64 = 1000;
 /// The maximum delay of the samples of an HA pair's active Prometheus replica, in ms. A replica
 /// that lags more counts as not writing.
 const MAX_LAG_MS: i64 = 60_000;
-/// How long after a change of the active replica [`MAX_LAG_MS`] does not apply, in ms. After an
-/// outage both replicas lag.
+/// How long after an HA pair's active replica has changed its samples may lag by more than
+/// [`MAX_LAG_MS`], in ms. This prevents repeated failovers after an outage, when both replicas lag.
 const LAG_GRACE_MS: i64 = 300_000;
 /// How long an HA pair is assumed to write through a relay (a proxy with one queue for both
 /// replicas) after one was last detected, in ms.
 const RELAY_MEMORY_MS: i64 = 3_600_000;
-/// The time window for detecting a relay (a proxy with one queue for both HA replicas) after a
-/// failover, in ms. If the formerly active replica writes this soon, its request was queued behind
-/// the standby's. A relay may first wait for its `batch_send_deadline`.
+/// If the formerly active HA replica writes within this many ms after a failover, its request was
+/// queued behind the standby's. That reveals a relay: a proxy with one queue for both replicas. The
+/// window allows for the relay's `batch_send_deadline`.
 const SHARED_QUEUE_WINDOW_MS: i64 = 6000;
 /// The maximum number of Prometheus replica names listed for an HA pair. Pods of a Kubernetes
 /// Deployment get a new name at every start.
@@ -46,14 +46,14 @@ pub(super) struct PairState {
     last_progress_ms: i64,
     /// Timestamp of the active replica's newest sample.
     pub(super) watermark: i64,
-    /// The newest timestamp in the active replica's last request that advanced `watermark`. Unlike
-    /// `watermark`, it is not capped to the leader's clock.
+    /// The newest sample timestamp in the last request that brought new samples from the HA pair's
+    /// active replica. Unlike `watermark`, it may be ahead of the shard leader's clock.
     last_newest: i64,
     /// When the HA pair's standby replica first sent a sample with no counterpart from the active
     /// replica, in ms. Reset when the active replica sends new samples.
     stalled_ms: Option<i64>,
-    /// The time of the HA pair's last failover in ms, if the standby replica's write request was
-    /// kept waiting until then.
+    /// The time of the HA pair's last failover in ms, if that failover released a write request of
+    /// the standby replica that had been held back. Otherwise `None`.
     released_ms: Option<i64>,
     /// When the HA pair was last seen to write through a relay (a proxy with one queue for both
     /// replicas), in ms.
@@ -95,8 +95,9 @@ impl PairState {
         self.relayed_ms = Some(now_ms);
     }
 
-    /// Returns whether the replicas write through a relay with one shared queue. Holding a
-    /// standby's request would then block the active replica's samples that it waits for.
+    /// Returns whether both HA replicas write through a proxy with one shared queue. The standby's
+    /// requests must not be held back then, because the active replica's samples that they wait for
+    /// are queued behind them.
     pub(super) fn is_behind_shared_ha_proxy(&self, now_ms: i64) -> bool {
         self.relayed_ms.is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
     }
@@ -152,10 +153,10 @@ impl PairState {
         self.active = Some(replica.to_owned());
     }
 
-    /// Records that the active replica has sent no counterpart to a standby's sample at
-    /// `timestamp`, and fails over if that is overdue. Returns whether the standby became the
-    /// active replica.
-    pub(super) fn fail_over_if_overdue(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
+    /// Records that the standby `replica` has sent a sample at `timestamp` for which the active
+    /// replica has sent no counterpart, and fails over if the active replica has been stalled for
+    /// too long. Returns whether the standby became active.
+    pub(super) fn fail_over_to_standby_if_overdue(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
         // Do not fail over if a proxy that both HA replicas share has put new samples of the active
         // replica into this same request.
         if self.is_behind_shared_ha_proxy(now_ms) && self.last_progress_ms == now_ms {
@@ -165,8 +166,9 @@ impl PairState {
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
         let sorts_after_active = self.active.as_deref().is_some_and(|active| active < replica);
         let timeout = if sorts_after_active { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
-        // A sufficiently old sample counts as overdue at once, since it has already waited in its
-        // sender's queue. Otherwise every shard and HA pair would add its own delay.
+        // A sufficiently old sample from the standby replica counts as overdue at once, because it
+        // has already waited in its sender's queue. Otherwise each shard and HA pair that the
+        // sender writes to would add a failover timeout to that delay.
         let is_overdue =
             now_ms - stalled_ms >= timeout || now_ms.saturating_sub(timestamp) >= 2 * FAILOVER_MS;
         if !is_overdue || now_ms - self.last_progress_ms < timeout {

@@ -26,9 +26,9 @@ pub(super) struct Scrapes {
 }
 
 impl Scrapes {
-    /// Estimates the scrape interval from the time gaps between stored samples. Some gaps may span
-    /// a failover, so the estimate counts as a single observation, which the first shorter gap
-    /// overrides.
+    /// Estimates the scrape interval of an HA pair from the time gaps between stored samples. Some
+    /// gaps may span a failover and be too long, so the estimate is recorded as a single gap, and
+    /// the first shorter gap that is observed overrides it.
     pub(super) fn from_stored_sample_spacings(spacings: [u32; 3]) -> Self {
         Self { spacings: [median_sample_spacing(spacings), 0, 0], ..Self::default() }
     }

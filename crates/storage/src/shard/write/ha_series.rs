@@ -98,8 +98,8 @@ pub(super) enum Verdict {
     /// The sample is the newest of its series and duplicates no stored sample. It is stored only if
     /// the caller calls [`PairSeries::switch_writing_ha_replica`].
     Uncovered,
-    /// The sample is a staleness marker, and the HA replica whose samples are stored has already
-    /// sent one that was held back. A marker is stored at the timestamp of the held-back one.
+    /// The sample is a staleness marker, and an earlier marker from the HA replica whose samples
+    /// are stored was deferred. The series ends with a marker at the deferred one's timestamp.
     EndAt(i64),
     /// The sample is a staleness marker that would end a series which another replica still
     /// scrapes.
@@ -117,7 +117,8 @@ pub(super) struct PairSeries<'b> {
     /// The series' location in the head, if an applied log entry has already created the series.
     slot_id: Option<SlotId>,
     newest_applied: i64,
-    /// The timestamp of the newest sample, including planned samples and those of this batch.
+    /// The timestamp of the series' newest sample, including samples in log entries that are not
+    /// applied yet and in the current write batch.
     pub(super) newest: i64,
     /// The series' last sample that this batch stores, other than a staleness marker. Storage
     /// lookups do not see it yet.
@@ -339,14 +340,15 @@ impl<'b> PairSeries<'b> {
     ) -> Verdict {
         let is_marker = value.is_staleness_marker();
         if timestamp <= self.newest {
-            // A staleness marker older than the newest sample was held back earlier and is being
-            // resent, so drop it.
+            // Drop a staleness marker that is older than the series' newest sample: it is a retry
+            // of a marker whose write was delayed earlier.
             return if is_marker && timestamp < self.newest { Verdict::Drop } else { Verdict::Store };
         }
 
         let spacing = timestamp.saturating_sub(self.newest);
-        // Skip this sample to let the active replica take the series back, so that all series of a
-        // target come from the same scrapes again.
+        // The active HA replica sends this series again, so drop this sample from the standby and
+        // let the active one take the series back. All series of a target then come from the same
+        // scrapes again.
         if std::mem::take(&mut self.state.is_contested)
             && !is_active
             && !is_marker
@@ -388,7 +390,7 @@ impl<'b> PairSeries<'b> {
         let covers = |other_time: i64, other: SampleValue<'_>| {
             let (earlier, later) = if other_time < timestamp { (other, value) } else { (value, other) };
             (timestamp - other_time).abs() < distance
-                || shows_counter_reset(earlier, later, || is_counter(head, self.key))
+                || shows_counter_reset(earlier, later, || has_counter_metric_name_suffix(head, self.key))
         };
         if self.in_batch.is_some_and(|(other_time, other)| {
             (from..=until).contains(&other_time) && covers(other_time, other)
@@ -431,7 +433,7 @@ fn shows_counter_reset(
     }
 }
 
-fn is_counter(head: &Head, key: SeriesKey<'_>) -> bool {
+fn has_counter_metric_name_suffix(head: &Head, key: SeriesKey<'_>) -> bool {
     let labels = match key {
         SeriesKey::New(labels) => Some(labels.clone()),
         SeriesKey::Slot((source, slot)) => {

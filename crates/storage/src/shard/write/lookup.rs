@@ -1,6 +1,6 @@
-//! Looks up the stored sample at a timestamp, and its neighbours, while a write is planned. A
-//! sender that resends old data causes many adjacent lookups, so the pages of one group of 64
-//! series stay open between samples.
+//! Looks up the stored sample at a timestamp, and its neighbours, while the leader turns a write
+//! into a Raft log entry. A sender that resends old data causes many adjacent lookups, so the
+//! storage pages of one group of 64 series stay open between samples.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use model::{LogIndex, TimeRange};
 
 use crate::day_file::{DayReader, SeriesLocation};
 use crate::head::source::StoredSample;
-use crate::head::{DAY_MS, Head, day_of};
+use crate::head::{DAY_MS, Head, day_number_of_timestamp};
 use crate::kv::Family;
 use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
 use crate::shard::Shard;
@@ -24,14 +24,15 @@ pub(in crate::shard) struct SampleLookup<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
-    /// The source (series of one target), group of 64 series and day that the loaded `pages` belong
-    /// to.
+    /// Identifies the storage pages that are loaded in `pages`: their target, their group of 64
+    /// series within that target, and their day.
     open_group: Option<GroupDay>,
-    /// `pages` includes every page with samples after this time, in ms.
+    /// The time in ms after which the loaded storage pages are complete: `pages` includes every
+    /// page with later samples.
     complete_after: i64,
     pages: Vec<OpenPage>,
-    /// The previously loaded page group, kept for reuse: the former values of `open_group`,
-    /// `complete_after` and `pages`.
+    /// The storage pages that were loaded before the current ones, kept for reuse: the former
+    /// values of `open_group`, `complete_after` and `pages`.
     previous: (Option<GroupDay>, i64, Vec<OpenPage>),
     /// The open day files, by day.
     files: HashMap<i64, FileSeries>,
@@ -78,9 +79,9 @@ impl<'a> SampleLookup<'a> {
         }
     }
 
-    /// Returns the stored sample of the series `slot_id` at `timestamp`. A corrupt page yields
-    /// `None`: the sample is then checked without that page when the log entry is applied, and
-    /// queries report the corruption.
+    /// Returns the stored sample of the series `slot_id` at `timestamp`. Returns `None` if its
+    /// storage page is corrupt: the write then proceeds without that page, and queries report the
+    /// corruption.
     pub(in crate::shard) fn find_sample(
         &mut self,
         slot_id: (u32, u32),
@@ -98,8 +99,8 @@ impl<'a> SampleLookup<'a> {
         let state = self.head.sources.get(source)?;
         if let Some(stored) = state.find_recent_sample(slot, timestamp) {
             let start = match state.extras.as_deref() {
-                // The newest sample may no longer be in the open tile, so its start timestamp is
-                // stored separately.
+                // The start timestamp of a series' newest sample is stored separately, because that
+                // sample may have left the buffer of recent samples (the open tile).
                 Some(extras) if state.slots[slot as usize].last_timestamp == timestamp => {
                     extras.newest_start_timestamp(slot)
                 }
@@ -134,9 +135,9 @@ impl<'a> SampleLookup<'a> {
         self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), timestamp)?;
         let head = self.head;
         if let Some((data, sequence)) =
-            self.read_day_file(day_of(timestamp), (source, slot, reference), (timestamp, timestamp))
+            self.read_series_from_day_file(day_number_of_timestamp(timestamp), (source, slot, reference), (timestamp, timestamp))
             && !head.is_sample_deleted(reference, sequence + 1, timestamp)
-            && let Some(stored) = sample_at(data, timestamp)
+            && let Some(stored) = find_sample_at_timestamp(data, timestamp)
         {
             return Some(stored);
         }
@@ -145,7 +146,7 @@ impl<'a> SampleLookup<'a> {
             if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
                 continue;
             }
-            let Some(stored) = sample_at(open.read_series(slot)?, timestamp) else { continue };
+            let Some(stored) = find_sample_at_timestamp(open.read_series(slot)?, timestamp) else { continue };
             if !self.head.is_sample_deleted(reference, open.page.page_metadata().last_sequence.0, timestamp) {
                 consider(open.page.page_metadata().duplicate_sample_precedence(), stored);
             }
@@ -192,7 +193,7 @@ impl<'a> SampleLookup<'a> {
             return true;
         }
 
-        (day_of(first)..=day_of(last)).any(|day| {
+        (day_number_of_timestamp(first)..=day_number_of_timestamp(last)).any(|day| {
             self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))
                 .is_some()
                 && self.pages.iter_mut().any(|open| {
@@ -238,7 +239,7 @@ impl<'a> SampleLookup<'a> {
                 timestamps.partition_point(|t| *t < first)..timestamps.partition_point(|t| *t <= last);
             newest_visible(timestamps.get(within)?, sequence)
         };
-        (day_of(first)..=day_of(last)).rev().find_map(|day| {
+        (day_number_of_timestamp(first)..=day_number_of_timestamp(last)).rev().find_map(|day| {
             self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
             let newest_of_page = |open: &mut OpenPage| {
                 let meta = open.page.page_metadata();
@@ -248,15 +249,15 @@ impl<'a> SampleLookup<'a> {
                 newest_within(&open.read_series(slot)?.timestamps, meta.last_sequence.0)
             };
             let in_pages = self.pages.iter_mut().filter_map(newest_of_page).max();
-            let in_file = self.read_day_file(day, (source, slot, reference), (first, last));
+            let in_file = self.read_series_from_day_file(day, (source, slot, reference), (first, last));
             in_pages.max(in_file.and_then(|(data, sequence)| newest_within(&data.timestamps, sequence + 1)))
         })
     }
 
-    /// Reads a series from the file of `day`. Returns at least its samples from `first` to `last`,
-    /// and the file's sequence number. Must be called after the day's pages are opened, because a
-    /// new file replaces them.
-    fn read_day_file(
+    /// Reads a series from the sample file of `day`. Returns at least its samples from `first` to
+    /// `last`, and the file's sequence number. Call it after opening the day's pages in the
+    /// database, because a newly written file replaces those pages.
+    fn read_series_from_day_file(
         &mut self,
         day: i64,
         location: SeriesLocation,
@@ -289,11 +290,11 @@ impl<'a> SampleLookup<'a> {
     /// Loads the in-memory and stored pages of a group of 64 series, from those containing
     /// `timestamp` to the end of that day.
     fn load_pages_of_series_group(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
-        let day = day_of(timestamp);
+        let day = day_number_of_timestamp(timestamp);
         let wanted = (source, group, day);
         if self.open_group != Some(wanted) {
-            // Keep the previous day's pages, because a range across midnight alternates between two
-            // days.
+            // Keep the previously loaded storage pages too, because lookups in a time range across
+            // midnight alternate between two days.
             std::mem::swap(&mut self.open_group, &mut self.previous.0);
             std::mem::swap(&mut self.complete_after, &mut self.previous.1);
             std::mem::swap(&mut self.pages, &mut self.previous.2);
@@ -319,13 +320,13 @@ impl<'a> SampleLookup<'a> {
             add(Arc::clone(&page.content.bytes))?;
         }
 
-        let prefix = keys::slot_group_page_key_prefix(day, self.shard.id, source, group);
-        // Create the cursor before reading the page time spans, so that they cover every page that
-        // the cursor sees.
+        let prefix = keys::page_key_prefix_for_series_group(day, self.shard.id, source, group);
+        // Create the database cursor before reading the index of the pages' time ranges, so that
+        // the index covers every storage page that the cursor sees.
         let mut cursor = self.shard.kv.open_cursor(Family::Pages);
         let start = self.spans.find_page_scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
-            cursor.seek(&keys::page_seek_key(&prefix, false, min_time));
+            cursor.seek(&keys::storage_page_seek_key(&prefix, false, min_time));
             while let Some((key, value)) = cursor.current_key_and_value() {
                 if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
                     break;
@@ -357,7 +358,7 @@ impl OpenPage {
 }
 
 /// Returns the sample at `timestamp`, and its start timestamp.
-fn sample_at(data: &SeriesData, timestamp: i64) -> Option<(StoredSample, i64)> {
+fn find_sample_at_timestamp(data: &SeriesData, timestamp: i64) -> Option<(StoredSample, i64)> {
     let row = data.timestamps.binary_search(&timestamp).ok()?;
     let stored = match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
         Ok(at) => StoredSample::Histogram(Arc::clone(&data.histograms[at].1)),

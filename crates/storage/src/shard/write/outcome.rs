@@ -1,4 +1,4 @@
-//! The result, error and scratch types for applying a log entry.
+//! The result and error types and the reusable buffers for applying a Raft log entry to a shard.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::codec::DecodeError;
 use crate::entry::{EntryHeader, SlotId};
 use crate::head::rows::RowScratch;
 
-/// The reason that an entry cannot be applied.
+/// The reason that a Raft log entry cannot be applied to the shard.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error(transparent)]
@@ -17,7 +17,7 @@ pub(crate) enum ApplyError {
     Inconsistent(String),
 }
 
-/// The result of applying one batch.
+/// The result of applying one write batch of a Raft log entry to the shard.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchOutcome {
     /// The numbers of samples, histograms and exemplars that were stored, or were already stored
@@ -46,7 +46,7 @@ impl BatchOutcome {
     }
 }
 
-/// The result of applying one entry.
+/// The result of applying one Raft log entry to the shard.
 #[derive(Debug)]
 pub(crate) struct ApplyOutcome {
     pub(crate) header: EntryHeader,
@@ -60,11 +60,11 @@ pub(crate) struct ApplyOutcome {
     pub(crate) days: BTreeSet<i64>,
 }
 
-/// Scratch buffers that are reused across entries.
+/// Scratch buffers that are reused from one applied Raft log entry to the next.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyScratch {
-    /// The refs of the series that a deletion of expired samples applies to on this replica. Such a
-    /// log entry lists no refs itself.
+    /// The refs of the series affected by a log entry that deletes expired samples. Each replica
+    /// determines them itself, because the entry does not list them.
     pub(crate) expired_refs: Vec<u64>,
     pub(in crate::shard) rows: RowScratch,
     pub(in crate::shard) slots: Vec<u32>,

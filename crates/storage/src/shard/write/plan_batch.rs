@@ -1,5 +1,5 @@
-//! Plans one write batch on the leader: decides which of its series, samples and metadata go into
-//! the log entry.
+//! Decides on the shard's leader which series, samples and metadata of a write batch go into the
+//! next Raft log entry.
 
 use std::ops::Range;
 
@@ -34,8 +34,9 @@ struct ResolvedSeries {
 }
 
 impl Planner {
-    /// Adds a write batch to the log entry being planned. Returns the batch's pending report, and
-    /// whether any of its data is in the entry.
+    /// Adds a write batch to the Raft log entry that the leader is building. Returns the batch's
+    /// write report, which is pending until the entry is applied, and whether any of the batch's
+    /// data is in the entry.
     pub(in crate::shard) fn add_batch_to_planned_entry(
         &mut self,
         context: &mut PlanContext<'_>,
@@ -58,7 +59,7 @@ impl Planner {
 
         let order = BatchOrder::new(context, batch, tenant);
         let (oldest, newest) = order.accepted_times.clone().into_inner();
-        self.require_retry_if_batch_must_wait(context, batch, &resolved, &order, lookup)
+        self.reject_batch_as_retryable_if_it_must_wait(context, batch, &resolved, &order, lookup)
             .map_err(ShardWriteError::Failed)?;
 
         let refs = vec![None; batch.series.len()];
@@ -98,7 +99,7 @@ impl Planner {
                 plan.order.accepted_times =
                     oldest.max(head.series_floors.retention_floor_for_series(tenant, &labels))..=newest;
             }
-            self.add_series_to_planned_entry(
+            self.add_series_samples_to_planned_log_entry(
                 context,
                 &mut plan,
                 (position, resolved),
@@ -153,7 +154,7 @@ impl Planner {
 
     /// Adds the samples of the batch's series at `position` to the log entry being planned.
     /// `floats` and `histograms` are the index ranges of its samples in the batch.
-    fn add_series_to_planned_entry(
+    fn add_series_samples_to_planned_log_entry(
         &mut self,
         context: &mut PlanContext<'_>,
         plan: &mut BatchPlan<'_>,
@@ -173,11 +174,11 @@ impl Planner {
         };
 
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
-        // A series without samples is listed only to mark it as scraped: its samples came in an
-        // earlier batch (`pieces.rs`).
+        // A large scrape is split into several batches (`pieces.rs`). A series without samples had
+        // them in an earlier batch, and is listed only so that it is not marked stale.
         let mut is_omitted = samples.is_empty() && histograms.is_empty();
-        // A new series may be listed several times in the batch, so this plan may have created it
-        // already.
+        // A new series may be listed several times in the batch, so check whether the log entry
+        // being built already creates it.
         let slot_id =
             series.slot_id.or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position));
         let mut float_order =

@@ -1,5 +1,5 @@
-//! The leader's decisions other than writes, such as deletions and evictions. Each is a separate
-//! log entry.
+//! Builds the Raft log entries for a shard leader's operations other than writes, such as deletions
+//! and evictions. Each operation is a separate entry.
 
 use model::seam::Fence;
 use model::{Epoch, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
@@ -7,7 +7,7 @@ use model::{Epoch, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use crate::StorageError;
 use crate::entry::Decision;
 use crate::head::source::{NEVER, NO_SERIES};
-use crate::head::{Head, day_of};
+use crate::head::{Head, day_number_of_timestamp};
 use crate::retention::SeriesFloors;
 use crate::shard::Shard;
 
@@ -42,9 +42,10 @@ impl Shard {
     }
 
     /// Builds, on the leader, a log entry that deletes the samples before `floor_ms` of all series
-    /// whose retention floor (oldest kept timestamp) is at least `floor_ms`. Unless this is the
-    /// only replica, an entry that lowers a floor must be preceded by one such deletion for each of
-    /// [`Shard::distinct_retention_floors`].
+    /// whose retention floor (oldest kept timestamp) is at least `floor_ms`.
+    ///
+    /// Unless this is the shard's only replica, the caller must commit one such deletion for each
+    /// of [`Shard::distinct_retention_floors`] before it lowers a floor.
     pub fn build_delete_expired_samples_entry(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
         let until = floor_ms.saturating_sub(1);
         self.build_leader_decision_entry(now_ms, |_| {
@@ -80,19 +81,19 @@ impl Shard {
         let head = &self.state.read().head;
         let window = self.config.late_window_ms;
         let clock = head.shard_time_after_log_entry(now_ms);
-        let is_complete = |day: i64| head.is_day_complete(day, window, clock);
+        let is_complete = |day: i64| head.has_day_stopped_receiving_samples(day, window, clock);
 
         let oldest_days = head
             .sources
             .iter_with_ids()
-            .filter_map(|(id, source)| Some((id, day_of(source.tile.as_ref()?.time_range()?.0))));
+            .filter_map(|(id, source)| Some((id, day_number_of_timestamp(source.tile.as_ref()?.time_range()?.0))));
         let closed: Vec<u32> =
             oldest_days.filter(|(_, day)| is_complete(*day)).map(|(id, _)| id).take(limit).collect();
 
         let mut days =
             self.days.unsealed_days().into_iter().chain(head.day_arrivals.days_with_delayed_samples());
         let completes_day =
-            days.any(|day| is_complete(day) && !head.is_day_complete(day, window, head.clock));
+            days.any(|day| is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock));
         let sources = planner.choose_empty_scrape_sources_to_remove(head, limit);
 
         if sources.is_empty() && closed.is_empty() && !completes_day {
@@ -129,7 +130,7 @@ impl Shard {
             if head.should_finalize_series_evictions(now_ms) {
                 return Some(Decision::Evict { refs: Vec::new() });
             }
-            let evictable = evictable_series(head, idle_before_ms, ended_before_ms).take(limit);
+            let evictable = evictable_head_series(head, idle_before_ms, ended_before_ms).take(limit);
             let mut refs: Vec<u64> = evictable.map(|sid| head.series.series_ref(sid)).collect();
             refs.sort_unstable();
             (!refs.is_empty()).then_some(Decision::Evict { refs })
@@ -139,7 +140,7 @@ impl Shard {
     /// Returns the number of unevicted series that ended with a staleness marker before
     /// `before_ms`.
     pub fn count_ended_series(&self, before_ms: i64) -> usize {
-        evictable_series(&self.state.read().head, i64::MIN, before_ms).count()
+        evictable_head_series(&self.state.read().head, i64::MIN, before_ms).count()
     }
 
     /// Builds, on the leader, a log entry that sets the shard's epoch and its inclusive range of
@@ -175,7 +176,7 @@ impl Shard {
 
 /// Returns the ids of the unevicted series that were last written before `idle_before_ms`, or
 /// before `ended_before_ms` if their newest sample is a staleness marker.
-fn evictable_series(
+fn evictable_head_series(
     head: &Head,
     idle_before_ms: i64,
     ended_before_ms: i64,
@@ -189,7 +190,7 @@ fn evictable_series(
                 && slot.last_timestamp < before
                 && slot.series != NO_SERIES
                 && !head.series.is_evicted(slot.series)
-                && head.last_write_time(id, slot_index) < before;
+                && head.series_last_write_time(id, slot_index) < before;
             is_inactive.then_some(slot.series)
         })
     })

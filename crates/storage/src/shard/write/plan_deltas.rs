@@ -66,12 +66,12 @@ impl Delta {
 
 /// The state of one series while its OTLP deltas are added to its cumulative total.
 struct DeltaSeries {
-    /// The position of the series in the batch.
+    /// The index of the series in the write batch.
     position: usize,
     /// The series' slot in the shard's in-memory head, if it has stored samples.
     slot_id: Option<SlotId>,
     stored_until: i64,
-    /// The timestamp of the newest sample, including those of this batch.
+    /// The timestamp of the series' newest sample, whether stored or added by this write batch.
     newest: i64,
     /// The cumulative total at the series' newest sample, or `None` if the next delta starts a new
     /// total.
@@ -79,8 +79,9 @@ struct DeltaSeries {
     /// The receipts (identifiers for detecting retries) of the OTLP deltas added so far from this
     /// batch, keyed by the timestamps of their samples.
     added: BTreeMap<i64, Receipt>,
-    /// The values of this batch's out-of-order OTLP deltas. Each has a sample that identifies it
-    /// for retries, but is not added to the cumulative total yet.
+    /// The values of this batch's out-of-order OTLP deltas, which are not yet added to the
+    /// cumulative total. Each already has a placeholder sample, by which a retry of it is
+    /// recognized.
     out_of_order: Vec<StoredSample>,
 }
 
@@ -118,7 +119,9 @@ impl Planner {
 
         let mut series_states = Vec::with_capacity(resolved.len());
         for (position, resolved) in resolved.iter().enumerate() {
-            // A cumulative total must not build on a log entry that may never be committed.
+            // Fail with a retryable error while an earlier write to the series is uncommitted,
+            // because its cumulative total must not build on a log entry that may never be
+            // committed.
             let in_flight =
                 || Failure::unavailable("earlier deltas of a series are being committed", RETRY_DELAY);
             let slot_and_newest = match *resolved {
@@ -139,7 +142,7 @@ impl Planner {
         let mut accumulator =
             Accumulator { order, lookup, cumulative, totals: Vec::new(), rejected: Vec::new() };
         for (position, (deltas, (slot_id, newest))) in
-            deltas_by_series(batch, &resolved).iter().zip(series_states).enumerate()
+            group_otlp_deltas_by_series(batch, &resolved).iter().zip(series_states).enumerate()
         {
             accumulator.accumulate_series_deltas(position, slot_id, newest, deltas);
         }
@@ -156,7 +159,7 @@ impl Planner {
 
 /// Returns the deltas of each series in time order. If the batch lists a series several times, all
 /// its deltas are at its first position.
-fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>> {
+fn group_otlp_deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>> {
     let mut by_series = vec![Vec::new(); resolved.len()];
     let mut first_positions = BTreeMap::new();
     let mut from = (0, 0);
@@ -191,8 +194,8 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>
 }
 
 impl Accumulator<'_, '_> {
-    /// Adds the deltas of the series at `position`, whose newest stored sample is at
-    /// `stored_until`.
+    /// Adds the OTLP deltas of the batch's series at `position` to its cumulative total.
+    /// `stored_until` is the timestamp of its newest stored sample.
     fn accumulate_series_deltas(
         &mut self,
         position: usize,
@@ -227,7 +230,8 @@ impl Accumulator<'_, '_> {
         batch.ends.push((batch.samples.len() as u32, batch.histograms.len() as u32));
     }
 
-    /// Adds a delta, unless it is a retry of one that was already added.
+    /// Adds an OTLP delta point to the series' cumulative total, unless it is a retry of one that
+    /// was already added.
     fn add_delta_unless_duplicate(
         &mut self,
         series: &mut DeltaSeries,
@@ -239,7 +243,7 @@ impl Accumulator<'_, '_> {
             self.append_cumulative_sample(series, timestamp, delta);
         } else if self.order.window.accepts_sample(timestamp, series.newest) {
             let before = series.slot_id.and_then(|slot_id| self.cumulative_total_before(slot_id, timestamp));
-            let unchanged = before.unwrap_or_else(|| zero_sample_of_same_type(&delta.value));
+            let unchanged = before.unwrap_or_else(|| zero_float_or_histogram_like(&delta.value));
             self.push_sample(timestamp, &unchanged, delta.deduplication_receipt());
             series.out_of_order.push(delta.value.clone());
         } else {
@@ -249,8 +253,8 @@ impl Accumulator<'_, '_> {
         Ok(())
     }
 
-    /// Returns the first free timestamp for the sample of `delta`, or `None` if the delta already
-    /// has a sample.
+    /// Returns the first millisecond, at or after the timestamp of the OTLP `delta`, at which the
+    /// series has no sample yet. Returns `None` if a sample for this delta was already written.
     fn find_free_timestamp(
         &mut self,
         series: &DeltaSeries,
@@ -281,9 +285,9 @@ impl Accumulator<'_, '_> {
                 continue;
             }
 
-            // The delta is a retry: the shard skips its sample, but counts it as written. The total
-            // is reported again, because the first attempt may have failed before the total was
-            // forwarded.
+            // This OTLP delta is a retry: the shard skips its sample, but counts it as written. The
+            // cumulative total is listed in the write report again, because the first attempt may
+            // have failed before the total was forwarded.
             if self.lookup.has_in_order_sample(slot_id, timestamp..=timestamp) {
                 self.push_and_report_cumulative_sample(series.position, timestamp, &value, delta_receipt);
             } else {
@@ -305,8 +309,8 @@ impl Accumulator<'_, '_> {
         let before = self.cumulative_total_before(slot_id, delta.timestamp);
         let includes_delta =
             is_same_value(value, &add_delta_to_cumulative_total(before.as_ref(), &delta.value));
-        // Older versions recorded an out-of-order delta only as an out-of-order sample, without
-        // adding it to that sample's value.
+        // For an out-of-order OTLP delta, older versions stored an out-of-order sample whose value
+        // does not include the delta, so any such sample counts as a match.
         includes_delta || !self.lookup.has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
     }
 
@@ -323,7 +327,7 @@ impl Accumulator<'_, '_> {
                 self.push_and_report_cumulative_sample(
                     series.position,
                     zero_at,
-                    &zero_sample_of_same_type(&delta.value),
+                    &zero_float_or_histogram_like(&delta.value),
                     Receipt::Empty,
                 );
             }
@@ -360,8 +364,8 @@ impl Accumulator<'_, '_> {
 
     fn push_sample(&mut self, timestamp: i64, value: &StoredSample, receipt: Receipt) {
         let batch = &mut self.cumulative;
-        // Raise the batch's upper time limit: a sample can be shifted past its delta's timestamp,
-        // which has already passed the bounds check.
+        // Raise the batch's maximum allowed timestamp: the OTLP delta has already passed the bounds
+        // check, but its sample may have been shifted to a later, unused millisecond.
         batch.max_timestamp = batch.max_timestamp.max(timestamp);
         match value {
             StoredSample::Float(bits) => {
@@ -409,7 +413,7 @@ fn add_delta_to_cumulative_total(total: Option<&StoredSample>, delta: &StoredSam
     continued.unwrap_or_else(|| delta.clone())
 }
 
-fn zero_sample_of_same_type(value: &StoredSample) -> StoredSample {
+fn zero_float_or_histogram_like(value: &StoredSample) -> StoredSample {
     match value {
         StoredSample::Float(_) => StoredSample::Float(0),
         StoredSample::Histogram(histogram) => {

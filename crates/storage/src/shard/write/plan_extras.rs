@@ -1,4 +1,5 @@
-//! Plans the parts of a batch other than floats: start timestamps, histograms and exemplars.
+//! Prepares the parts of a write batch other than float samples for its Raft log entry: start
+//! timestamps, histograms and exemplars.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,8 +54,9 @@ impl ExtrasBuffer {
             .push((HistogramRecord { slot, timestamp, start, histogram }, is_applied_state_current));
     }
 
-    /// Records which series have floats in the batch. The floats are applied before the batch's
-    /// histograms.
+    /// Records which series have float samples in the write batch. Those are applied before the
+    /// batch's histograms, so these series' histograms cannot be encoded relative to their current
+    /// state in the head.
     pub(in crate::shard) fn record_series_with_float_samples(&mut self, slots: impl Iterator<Item = SlotId>) {
         self.float_slots.clear();
         if !self.histograms.is_empty() {
@@ -62,10 +64,10 @@ impl ExtrasBuffer {
         }
     }
 
-    /// Encodes the start timestamps of the row (samples of one target at one timestamp) that was
-    /// just added to the log entry. `applied` is that target's current state in the head, if the
-    /// row is encoded relative to that state.
-    pub(in crate::shard) fn encode_row_start_timestamps(
+    /// Adds to the Raft log entry the start timestamps of its last row (the samples of one target
+    /// at one timestamp). If the row is delta-encoded against the target's current state in the
+    /// head, `applied` is that state.
+    pub(in crate::shard) fn add_start_timestamps_to_log_entry(
         &mut self,
         builder: &mut WriteBuilder,
         (source, timestamp): (u32, i64),
@@ -83,15 +85,15 @@ impl ExtrasBuffer {
         });
         let row = builder.rows.row_count() - 1;
         if let Some(encoded) = RowStarts::from_start_timestamps(row, row_starts, inherited) {
-            builder.rows.hash_start_timestamps(row_starts);
+            builder.rows.add_start_timestamps_to_checksum(row_starts);
             builder.records.push_start_timestamps(encoded);
         }
     }
 }
 
 impl PlanContext<'_> {
-    /// Adds the batch's histograms to the log entry, after its float samples, and clears the
-    /// batch's buffers.
+    /// Adds the write batch's histograms to the Raft log entry, after its float samples, and clears
+    /// the buffered histograms and start timestamps.
     pub(in crate::shard) fn add_histograms_to_log_entry(&mut self) {
         let mut histograms = std::mem::take(&mut self.extras.histograms);
         histograms.sort_by_key(|(record, _)| (record.timestamp, record.slot));

@@ -22,8 +22,8 @@ use crate::entry::SlotId;
 
 /// The time without writes after which the state of an HA pair is dropped, in ms.
 const PAIR_EXPIRY_MS: i64 = 24 * 3_600_000;
-/// How many deferred staleness markers may be written after a batch, beyond one per series in that
-/// batch. The limit keeps them from enlarging its log entry much.
+/// How many deferred staleness markers of HA pairs may be appended to a write batch, beyond one per
+/// series in that batch. The limit keeps them from enlarging the batch's Raft log entry much.
 const EXTRA_MARKERS: usize = 100;
 /// The minimum time between two warnings about dropped samples of a lagging HA replica, in ms.
 const LOG_INTERVAL_MS: i64 = 60_000;

@@ -29,9 +29,9 @@ pub(in crate::shard) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of characters of a series' labels shown in a warning's example.
 const MAX_EXAMPLE_LABEL_CHARS: usize = 300;
 
-/// The newest sample timestamp of each series in the log entries that the leader has built, by
-/// scrape source and series slot. It is needed because the leader builds entries without waiting
-/// for earlier ones to be applied.
+/// The newest sample timestamp of each series in the Raft log entries that the leader has built, by
+/// scrape target and series index. The head may not have these timestamps yet, because the leader
+/// builds entries without waiting for earlier ones to be applied.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PlannedTimes(hashbrown::HashMap<u32, Vec<i64>>);
 
@@ -82,22 +82,25 @@ impl SampleValue<'_> {
 /// order.
 #[derive(Clone, Copy)]
 pub(in crate::shard) struct SeriesOrder {
-    /// The position of the series in the batch.
+    /// The index of the series in the write batch.
     position: usize,
-    /// The series' slot, if it exists in the applied state.
+    /// The location of the series in the head; `None` if no applied Raft log entry has created the
+    /// series yet.
     pub(super) slot_id: Option<SlotId>,
-    /// The timestamp of the series' newest applied sample.
+    /// The timestamp of the series' newest sample in the Raft log entries that are already applied.
     pub(super) newest_applied: i64,
-    /// The series' newest applied or planned timestamp. Timestamps that a wrong clock put far in
-    /// the future are ignored, because applying an entry lets the series continue at earlier times.
+    /// The series' newest timestamp, including Raft log entries that are not applied yet.
+    /// Timestamps that a wrong clock put far in the future are ignored, because the series may
+    /// still continue at earlier times.
     pub(in crate::shard) newest: i64,
-    /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
+    /// Enables the deliberately seeded bug `RetryAppendsTwice`, in which a resent sample is not
+    /// recognised as already stored.
     #[cfg(feature = "seeded_bugs")]
     ignores_stored: bool,
 }
 
 impl SeriesOrder {
-    /// Returns whether the series' newest sample is planned but not applied yet.
+    /// Returns whether the series' newest sample is in a Raft log entry that is not applied yet.
     pub(in crate::shard) fn is_newest_sample_unapplied(&self) -> bool {
         self.newest > self.newest_applied
     }
@@ -112,8 +115,8 @@ impl SeriesOrder {
     }
 
     /// Returns whether the series has a sample within `lookback` after `timestamp`, which is older
-    /// than its newest sample. If all later samples are only planned, their times are unknown and
-    /// the result is true.
+    /// than its newest sample. If all later samples are in Raft log entries that are not applied
+    /// yet, their times are unknown and the result is true.
     fn has_sample_after(&self, timestamp: i64, lookback: i64, lookup: &mut SampleLookup<'_>) -> bool {
         let until = timestamp.saturating_add(lookback);
         self.newest <= until
@@ -128,8 +131,8 @@ impl SeriesOrder {
     }
 
     /// Returns whether the series is one of the gauges that every scrape writes about itself, such
-    /// as `up`. Two endpoints with the same target labels share these series, which distorts no
-    /// rate. They are recognised by name only, because remote write batches and the pieces of a
+    /// as `up`. If two targets with the same labels both write such a gauge, no rate is distorted.
+    /// These series are recognised by name only, because remote write batches and the pieces of a
     /// large scrape are not marked as scrapes.
     fn is_scrape_report_series(&self, head: &Head) -> bool {
         self.slot_id.is_some_and(|(source, slot)| {
@@ -139,18 +142,20 @@ impl SeriesOrder {
     }
 }
 
-/// The timestamps accepted for a batch, and the ordering anomalies found in it.
+/// The range of timestamps that a write batch may contain, and the out-of-order anomalies found
+/// among its samples.
 pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) accepted_times: RangeInclusive<i64>,
     pub(in crate::shard) window: OutOfOrderWindow,
-    /// Whether samples between already stored ones are expected: delta samples sum correctly in any
-    /// order, and the standby of an HA pair only fills gaps.
+    /// Whether the batch is expected to insert samples between already stored ones. That is so for
+    /// delta samples, which sum correctly in any order, and for the standby of an HA pair, which
+    /// only fills gaps.
     may_interleave: bool,
     is_rule_output: bool,
     /// The newest timestamp among the batch's in-order samples.
     newest: i64,
-    /// For each kind of ordering anomaly, the number of affected samples, and the series position
-    /// and timestamp of the first.
+    /// For each kind of out-of-order anomaly in the write batch: the number of affected samples,
+    /// and the series index and timestamp of the first one.
     anomalies: BTreeMap<Anomaly, (u64, usize, i64)>,
 }
 
@@ -187,8 +192,8 @@ impl BatchOrder {
         Ok(())
     }
 
-    /// Returns true if a sample must be added to the log entry, false if it counts as written
-    /// without being added, or the reason for rejecting it.
+    /// Returns true if a sample must be added to the Raft log entry, false if it is acknowledged
+    /// without being stored (as an exact duplicate is), or the reason for rejecting it.
     #[inline]
     pub(in crate::shard) fn admit_sample(
         &mut self,
@@ -225,8 +230,9 @@ impl BatchOrder {
         lookup: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
         let lookback = context.out_of_order.lookback_ms;
-        // A stream aggregation that rewrites the newest samples of its output series has deleted
-        // the later samples, so the series does not count as continuing after this timestamp.
+        // To correct its output, a stream aggregation deletes the newest samples of a series and
+        // writes them again. The series then has no samples after this timestamp, although its
+        // recorded newest timestamp is later.
         let is_replaced = self.is_rule_output
             && series.slot_id.is_some_and(|(source, slot)| {
                 context.head.sources[source].slots_with_newest_deleted.contains(&slot)
@@ -243,8 +249,9 @@ impl BatchOrder {
         if !self.window.accepts_sample(timestamp, series.newest) {
             return Err(RejectReason::OutOfOrder);
         }
-        // Drop an out-of-order staleness marker only if its series has continued. Otherwise it ends
-        // the series in a past period that is being backfilled.
+        // Drop an out-of-order staleness marker only if its series has a sample shortly after it.
+        // Otherwise keep it: it marks the end of the series in a past period that is being
+        // backfilled.
         if continues && is_marker {
             record(Anomaly::OutOfOrderMarker);
             return Ok(false);
@@ -316,10 +323,10 @@ impl Planner {
         }
     }
 
-    /// Fails with a retryable error, before any of the batch is planned, if one of its samples has
-    /// to wait: for a flush that frees out-of-order capacity, or for an entry in flight that may
-    /// hold the same sample from an earlier attempt.
-    pub(in crate::shard) fn require_retry_if_batch_must_wait(
+    /// Fails with a retryable error, before any sample of the batch is added to a Raft log entry,
+    /// if one of them has to wait: for a flush that makes room for more out-of-order samples, or
+    /// for an unapplied log entry that may hold the same sample from an earlier attempt.
+    pub(in crate::shard) fn reject_batch_as_retryable_if_it_must_wait(
         &self,
         context: &PlanContext<'_>,
         batch: &ShardBatch,

@@ -35,7 +35,8 @@ const MAX_LISTED_REJECTIONS: usize = 100;
 /// cannot overflow.
 pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
 
-/// The state that a shard's leader keeps between planning one log entry and the next.
+/// The state that a shard's leader keeps between building one Raft log entry from write batches and
+/// the next.
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     pub(in crate::shard) incarnation: u64,
@@ -44,14 +45,14 @@ pub(crate) struct Planner {
     next_source: u32,
     /// The planned log entries that are not applied yet, oldest first.
     pending: VecDeque<PendingPlan>,
-    /// For each scrape source, the sequence number of the newest unapplied log entry that writes
-    /// samples to it.
+    /// For each scrape source (the series of one job and instance), the sequence number of the
+    /// newest unapplied log entry that writes samples to it.
     pub(in crate::shard) touched_sources: HashMap<u32, u64>,
     new_series: HashMap<(TenantId, u128), PendingSeries>,
     new_sources: HashMap<(TenantId, u128), u32>,
     next_slot: HashMap<u32, u32>,
-    /// The scrape sources without series that this leader has chosen to remove, in log entries that
-    /// may not be applied yet.
+    /// The empty scrape sources (groups of series by job and instance) that this leader has chosen
+    /// to remove, in log entries that may not be applied yet.
     retiring: BTreeSet<u32>,
     /// For each scrape target, the sources (series grouped by job and instance) that its unapplied
     /// log entries write to.
@@ -62,10 +63,12 @@ pub(crate) struct Planner {
     /// The fences (log entries that reject writes from former owners of scrape targets) that this
     /// leader has built, but that may not be applied yet.
     pub(in crate::shard) fences: Fences,
-    /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
+    /// Enables `RetryAppendsTwice`, a bug that tests inject on purpose: already stored samples are
+    /// not recognised, so a retry appends them again.
     #[cfg(feature = "seeded_bugs")]
     pub(in crate::shard) ignores_stored: bool,
-    /// The seeded bug `UncheckedFence`: writes by former owners of scrape targets are accepted.
+    /// Enables `UncheckedFence`, a bug that tests inject on purpose: writes by former owners of
+    /// scrape targets are accepted.
     #[cfg(feature = "seeded_bugs")]
     pub(in crate::shard) ignores_fences: bool,
 }
@@ -79,11 +82,11 @@ struct PendingPlan {
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PendingBatch {
     pub(in crate::shard) report: ShardReport,
-    /// The location in the head of each series of the batch, used to map samples that are rejected
-    /// when the log entry is applied back to their series.
+    /// The in-memory location of each series of the write batch. Applying the log entry reports
+    /// rejected samples by location, and this maps them back to the batch's series.
     pub(in crate::shard) slots: Vec<Option<SlotId>>,
-    /// The counts of the data dropped as duplicates of another HA replica's. They are reported as
-    /// written, but are not in the log entry.
+    /// The number of samples, histograms and exemplars dropped as duplicates of the other HA
+    /// replica's. They are reported as written, but are not in the log entry.
     pub(in crate::shard) deduplicated: Counts,
 }
 
@@ -93,11 +96,13 @@ struct PendingSeries {
     /// The hash of the series' scrape source (job and instance), if that source is also new and
     /// must be defined together with the series.
     source_key: Option<u128>,
-    /// The sequence number of the newest planned log entry that defines the series.
+    /// The sequence number of the newest not yet applied log entry that contains the definition of
+    /// this new series.
     plan: u64,
 }
 
-/// A float sample of a batch, before it is grouped into rows.
+/// A float sample of a write batch, before it is grouped with the samples of the same job, instance
+/// and timestamp.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::shard) struct PlanSample {
     pub(in crate::shard) source: u32,
@@ -137,8 +142,8 @@ impl Planner {
     pub(in crate::shard) fn reset_for_new_leader_term(&mut self, incarnation: u64) {
         let next_ref = self.next_ref;
         let next_source = self.next_source;
-        // Keep the planned fences against former target owners and the planned removals of scrape
-        // sources, because their log entries may still be committed.
+        // Keep track of the pending ownership changes of scrape targets (fences) and of the pending
+        // removals of empty series groups, because the new term may still commit their log entries.
         let fences = std::mem::take(&mut self.fences);
         let retiring = std::mem::take(&mut self.retiring);
         let mut pairs = std::mem::take(&mut self.pairs);
@@ -146,8 +151,8 @@ impl Planner {
         *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
     }
 
-    /// Chooses up to `limit` scrape sources without series for removal. No unapplied log entry
-    /// refers to them, and no later one will.
+    /// Chooses for removal up to `limit` scrape sources (groups of series by job and instance) that
+    /// have no series. No unapplied log entry refers to the chosen ones, and no later one will.
     pub(super) fn choose_empty_scrape_sources_to_remove(&mut self, head: &Head, limit: usize) -> Vec<u32> {
         self.retiring.retain(|id| head.sources.exists_and_is_not_retired(*id));
         let vacant = head
@@ -175,8 +180,9 @@ impl Planner {
         EntryHeader { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
     }
 
-    /// Completes and returns the write reports for the planned log entry `number`, given the
-    /// `outcomes` of applying it. Returns `None` if another replica planned the entry.
+    /// Completes and returns the write reports for the log entry that this leader built with the
+    /// sequence number `number`, given the `outcomes` of applying it. Returns `None` if another
+    /// replica built the entry.
     pub(in crate::shard) fn complete_write_reports_after_apply(
         &mut self,
         incarnation: u64,
@@ -191,8 +197,9 @@ impl Planner {
         while self.pending.front().is_some_and(|p| p.number <= number) {
             let plan = self.pending.pop_front()?;
             if plan.number != number || outcomes.iter().any(|outcome| outcome.is_fenced) {
-                // The samples of this planned log entry will never be applied, so no later sample
-                // may wait for them or be out of order because of them.
+                // This log entry was lost or rejected, so its samples will never be stored. Forget
+                // the pending timestamps, so that no later sample waits for those samples or counts
+                // as out of order because of them.
                 self.planned_times = PlannedTimes::default();
                 self.pairs.clear_series_dedup_states();
             }
@@ -283,7 +290,7 @@ impl Planner {
         if self.ignores_fences {
             return false;
         }
-        let is_rejected = |token: &_| head.fences.rejects_token(token) || self.fences.rejects_token(token);
+        let is_rejected = |token: &_| head.fences.is_fencing_token_outdated(token) || self.fences.is_fencing_token_outdated(token);
         batch.token.as_ref().is_some_and(is_rejected)
     }
 
@@ -400,9 +407,9 @@ impl Planner {
         (reference, (source, slot))
     }
 
-    /// Returns the head slot of the batch's series at `position` if the log entry being built
-    /// created that series for samples elsewhere in the batch. Prometheus sends exemplars
-    /// separately from the samples of their series.
+    /// Returns the in-memory location of the batch's series at `position`, if the log entry being
+    /// built creates that series for samples elsewhere in the batch. This is needed because
+    /// Prometheus lists a series' exemplars separately from its samples.
     pub(in crate::shard) fn slot_of_series_created_in_log_entry(
         &self,
         context: &PlanContext<'_>,
@@ -415,8 +422,8 @@ impl Planner {
         (series.plan == context.plan && def.labels == *labels).then_some((def.source, def.slot))
     }
 
-    /// Adds the definition of a series whose creation is not applied yet to the log entry being
-    /// built, at most once.
+    /// Adds a new series' definition to the log entry being built, unless the entry has it already.
+    /// Every entry that uses the series defines it, until one of them has been applied.
     pub(in crate::shard) fn add_series_definition_to_log_entry(
         &mut self,
         context: &mut PlanContext<'_>,
@@ -452,8 +459,9 @@ impl Planner {
                 self.add_sample_row_to_log_entry(context, row);
                 continue;
             }
-            // A series has several samples at this timestamp. Put them into separate rows, so that
-            // they are applied in order of arrival.
+            // A series has several samples at this timestamp, but a row of the log entry holds only
+            // one sample per series. Spread them over several rows, so that they are applied in
+            // order of arrival.
             let by_slot = row.chunk_by(|a, b| a.slot == b.slot);
             let mut ranked: Vec<_> =
                 by_slot.flat_map(|slot_samples| slot_samples.iter().enumerate()).collect();
@@ -509,7 +517,7 @@ impl Planner {
         let applied = state.filter(|_| matches!(base, Base::Applied { .. }));
         builder.rows.encode_sample_row((source, timestamp), base, slots, has_same_slots, (bases, values));
         if extras.has_start_timestamps() {
-            extras.encode_row_start_timestamps(builder, (source, timestamp), slots, applied);
+            extras.add_start_timestamps_to_log_entry(builder, (source, timestamp), slots, applied);
         }
 
         *previous_source = Some(source);
@@ -517,9 +525,10 @@ impl Planner {
         std::mem::swap(&mut previous.1, values);
     }
 
-    /// Records that applying this scrape may write staleness markers for `target`. Later log
-    /// entries must then not delta-encode samples against the last values of any scrape source that
-    /// the target writes to, whether in the head or in unapplied entries.
+    /// Records that applying this scrape may write staleness markers for `target`, which changes
+    /// the last values of its series. Later log entries must then not delta-encode samples against
+    /// the last values of any group of series (scrape source) that the target writes to, whether in
+    /// the head or in unapplied entries.
     pub(in crate::shard) fn record_target_may_get_staleness_markers(
         &mut self,
         context: &mut PlanContext<'_>,
@@ -527,7 +536,7 @@ impl Planner {
         slots: &[Option<SlotId>],
     ) {
         let sources = self.target_sources.entry(target).or_default();
-        sources.extend(context.head.targets.series_sources_of_scrape_target(target));
+        sources.extend(context.head.targets.series_group_ids_of_scrape_target(target));
         sources.extend(slots.iter().flatten().map(|(source, _)| *source));
         context.sources.extend(sources.iter().copied());
     }
@@ -538,14 +547,17 @@ pub(in crate::shard) struct PlanContext<'a> {
     pub(in crate::shard) head: &'a Head,
     pub(in crate::shard) out_of_order: &'a OutOfOrderPolicy,
     pub(super) metrics: &'a Metrics,
-    /// Whether the batch being planned fills gaps in the series of an HA pair.
+    /// Whether the current write batch fills gaps in an HA pair's series with samples from the
+    /// pair's other replica.
     pub(super) is_filling_ha_gaps: bool,
     plan: u64,
     pub(in crate::shard) now_ms: i64,
     pub(in crate::shard) builder: WriteBuilder,
-    /// The scrape sources that the log entry being built changes so far.
+    /// The scrape sources (groups of series by job and instance) that the log entry being built
+    /// changes so far.
     pub(in crate::shard) sources: BTreeSet<u32>,
-    /// The new scrape sources whose definitions are already in the log entry being built.
+    /// The new scrape sources (groups of series by job and instance) that the log entry being built
+    /// already defines.
     defined: BTreeSet<u32>,
     /// The number of further out-of-order samples that the shard can hold. The batch that exhausts
     /// it is still accepted whole.

@@ -19,14 +19,14 @@ impl Shard {
     /// Encodes closed tiles (buffers of recent samples) into storage pages. The first call also
     /// dedicates the calling thread to this: applying log entries then leaves the work to it, and
     /// unparks it when tiles are closed.
-    pub fn encode_head_pages_as_dedicated_thread(&self) {
+    pub fn encode_head_samples_on_dedicated_thread(&self) {
         self.sealer.get_or_init(std::thread::current);
         self.encode_closed_tiles_into_pages(usize::MAX, true);
     }
 
-    /// Encodes closed tiles (buffers of recent samples) into storage pages, until at least
-    /// `min_size` samples plus series are done or none are left. If another thread is doing so,
-    /// returns at once unless `wait` is set.
+    /// Encodes closed tiles (buffers of recent samples) into storage pages, until none are left or
+    /// the encoded size, counted as samples plus series, reaches `min_size`. If another thread is
+    /// already encoding, returns at once unless `wait` is set.
     pub(in crate::shard) fn encode_closed_tiles_into_pages(&self, min_size: usize, wait: bool) {
         let scratch = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
         let Some(mut scratch) = scratch else { return };
@@ -37,7 +37,7 @@ impl Shard {
                 let state = self.state.read();
                 let mut tiles: Vec<(u32, ClosedTile)> = Vec::new();
                 let mut size = 0;
-                for (id, nth) in with_occurrence_index(state.head.closed_queue.iter().copied()) {
+                for (id, nth) in pair_ids_with_prior_occurrence_count(state.head.closed_queue.iter().copied()) {
                     let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
                     size += tile.tile.n_samples() + tile.tile.n_series_slots();
                     tiles.push((id, tile.clone()));
@@ -96,7 +96,7 @@ impl Shard {
 }
 
 /// Pairs each id with the number of its earlier occurrences.
-fn with_occurrence_index(ids: impl Iterator<Item = u32>) -> impl Iterator<Item = (u32, usize)> {
+fn pair_ids_with_prior_occurrence_count(ids: impl Iterator<Item = u32>) -> impl Iterator<Item = (u32, usize)> {
     let mut seen: hashbrown::HashMap<u32, usize> = hashbrown::HashMap::new();
     ids.map(move |id| {
         let count = seen.entry(id).or_default();

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    MultiRegionRequest, RegionSource, RequestRejection, Responses, is_region_matcher, matchers_select_region,
+    MultiRegionRequest, RegionSource, RequestRejection, Responses, is_region_matcher, alert_matchers_select_region,
 };
-use crate::handlers::alertmanager::{bool_param_or_true, format_date_time};
+use crate::handlers::alertmanager::{parse_bool_param_defaulting_to_true, format_date_time};
 
 /// How far in the future the `endsAt` of a firing alert lies, in ms. Prometheus uses the same
 /// duration by default.
@@ -39,7 +39,7 @@ struct RuleAlert {
 }
 
 /// Returns the firing alerts that match `filter` in a response of `/api/v1/alerts`.
-fn parse_firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
+fn parse_firing_alerts_from_prometheus_api(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
     let response: AlertsResponse =
         serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
 
@@ -57,7 +57,7 @@ fn parse_firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<
         alerts.push(json!({
             "labels": rule_alert.labels,
             "annotations": rule_alert.annotations.unwrap_or_default(),
-            "fingerprint": format!("{:016x}", alert::fingerprint(&labels)),
+            "fingerprint": format!("{:016x}", alert::fingerprint_alert_labels(&labels)),
             "startsAt": format_date_time(starts_at.unwrap_or(now)),
             "updatedAt": format_date_time(now),
             "endsAt": format_date_time(now + VALIDITY_MS),
@@ -69,7 +69,7 @@ fn parse_firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<
     Ok(alerts)
 }
 
-fn group_by_alert_name(alerts: Vec<Value>) -> Vec<Value> {
+fn group_alerts_by_alertname(alerts: Vec<Value>) -> Vec<Value> {
     let mut by_name = BTreeMap::<String, Vec<Value>>::new();
     for alert in alerts {
         let name = alert["labels"]["alertname"].as_str().unwrap_or_default().to_owned();
@@ -89,14 +89,14 @@ impl MultiRegionRequest {
         let filter = self.parse_filter_matchers()?;
         let has_receiver =
             ["receiver", "receiver_matchers"].iter().any(|name| !self.params.get(name).is_empty());
-        if has_receiver || !bool_param_or_true(&self.params, "active") {
+        if has_receiver || !parse_bool_param_defaulting_to_true(&self.params, "active") {
             return Ok(Vec::new());
         }
 
         let is_wanted = |source: &&RegionSource| {
             !source.is_isobar
                 && source.is_selected_by_params(&self.params)
-                && matchers_select_region(&filter, source)
+                && alert_matchers_select_region(&filter, source)
         };
         let tenant = &self.params.tenant();
         let mut calls = Vec::new();
@@ -110,9 +110,9 @@ impl MultiRegionRequest {
             // Skip a store that has no `/api/v1/alerts` endpoint, which is the case if it has no
             // rules.
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
-            match body.and_then(|body| parse_firing_alerts(&body, &filter, self.state.clock.now_ms())) {
+            match body.and_then(|body| parse_firing_alerts_from_prometheus_api(&body, &filter, self.state.clock.now_ms())) {
                 Ok(alerts) if resource == "alerts" => responses.push((source, alerts.into())),
-                Ok(alerts) => responses.push((source, group_by_alert_name(alerts).into())),
+                Ok(alerts) => responses.push((source, group_alerts_by_alertname(alerts).into())),
                 Err(error) => self.record_missing_region(&source.name, &error),
             }
         }

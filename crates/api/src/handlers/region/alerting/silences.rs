@@ -12,15 +12,15 @@ use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
-use super::{MultiRegionRequest, RegionSource, RequestRejection, Responses, matchers_select_region};
-use crate::handlers::alertmanager::bool_param_or_true;
+use super::{MultiRegionRequest, RegionSource, RequestRejection, Responses, alert_matchers_select_region};
+use crate::handlers::alertmanager::parse_bool_param_defaulting_to_true;
 use crate::handlers::alertmanager::silences::{
     decode_silence, new_silence_id, read_and_validate_silence, silence_to_json, validate_silence_id,
 };
 use crate::handlers::region::alerting_call::AlertingCall;
 use crate::handlers::region::silence_repair::SilenceRepair;
 use crate::handlers::region_matchers::{
-    MutedGlobalAlerts, build_region_matchers, is_region_matcher, selects_global_alerts,
+    MutedGlobalAlerts, build_silence_region_matchers, is_region_matcher, matchers_select_global_alerts_of_region,
 };
 
 /// The names of the global alerts that each region evaluates, for the regions that have reported
@@ -33,7 +33,7 @@ fn silence_not_found_error() -> RequestRejection {
 
 /// Returns the names of the regions that sent `responses`. For a nested federation, these are the
 /// names of the regions behind it.
-fn responding_regions<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
+fn responding_region_names<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
     let names = |(source, data): &'r (&RegionSource, Value)| match data["regions"].as_array() {
         Some(nested) => nested.iter().filter_map(Value::as_str).collect(),
         None => vec![source.name.as_str()],
@@ -80,7 +80,7 @@ impl MultiRegionRequest {
         let is_original =
             |(_, version): &&(&RegionSource, Value)| version["annotations"][alert::COPIED_FROM].is_null();
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
-        names.extend(responding_regions(&originals).into_iter().map(str::to_owned));
+        names.extend(responding_region_names(&originals).into_iter().map(str::to_owned));
         names.into_iter().collect()
     }
 
@@ -106,8 +106,8 @@ impl MultiRegionRequest {
         (outcome, names.into_iter().flatten().collect())
     }
 
-    /// Returns which global alerts `silence` mutes. A region that has not reported its global
-    /// alerts may evaluate any.
+    /// Returns which alerts of global (multi-region) rules `silence` mutes. A region that has not
+    /// reported the names of its global alerts is assumed to evaluate any of them.
     fn muted_global_alerts(
         &self,
         silence: &Silence,
@@ -116,14 +116,15 @@ impl MultiRegionRequest {
     ) -> MutedGlobalAlerts {
         let may_evaluate = |source: &RegionSource| match names.get(source.name.as_str()) {
             Some(names) => silence.may_mute_global_alerts(names),
-            None => source.is_isobar && silence.allows_global_alerts(),
+            None => source.is_isobar && silence.is_applicable_to_global_alerts(),
         };
         if !self.sources.iter().any(may_evaluate) {
             return MutedGlobalAlerts::NotApplicable;
         }
 
-        // Only silences created through a multi-region frontend are copied to the regions that
-        // evaluate global rules.
+        // A silence that was created directly in one region mutes only the global alerts that this
+        // region evaluates: only silences created through a multi-region frontend are copied to
+        // other regions.
         let scope = silence.scope();
         if scope.regions.is_empty() && !versions.iter().any(|(source, _)| may_evaluate(source)) {
             return MutedGlobalAlerts::Nothing;
@@ -142,9 +143,9 @@ impl MultiRegionRequest {
         names: &GlobalAlertNames<'_>,
     ) -> Option<Vec<Matcher>> {
         let scope = silence.scope();
-        // Add no region matchers to the silence if a nested federation has already added them for
-        // its regions, or if it is a copy of a silence created within one region, whose matchers
-        // are complete.
+        // Show the silence's matchers without adding region matchers in two cases: a nested
+        // multi-region frontend has already added them, or the silence is a copy of one that was
+        // created directly in a region and so has no region scope.
         let is_nested = matches!(&versions[..], [(source, version)] if source.is_federation && has_region_matcher(version));
         if is_nested || silence.is_copy_from_peer_region() && scope.regions.is_empty() {
             return Some(silence.matchers.clone());
@@ -162,7 +163,7 @@ impl MultiRegionRequest {
 
         let mut matchers = silence.user_written_matchers();
         matchers.retain(|matcher| !is_region_matcher(matcher));
-        matchers.extend(build_region_matchers(
+        matchers.extend(build_silence_region_matchers(
             &listed,
             is_everywhere,
             self.muted_global_alerts(silence, versions, names),
@@ -170,8 +171,8 @@ impl MultiRegionRequest {
         Some(matchers)
     }
 
-    /// Merges the regions' versions of a silence into one, and retains only the current ones in
-    /// `versions`.
+    /// Merges the versions of a silence that the regions returned into one, and removes the
+    /// outdated ones from `versions`.
     fn merge_silence_versions(
         &self,
         versions: &mut Responses<'_>,
@@ -182,7 +183,7 @@ impl MultiRegionRequest {
         silence.matchers = self.displayed_silence_matchers(&silence, versions, names)?;
         merged["matchers"] =
             serde_json::from_str::<Value>(&silence_to_json(&silence)).ok()?["matchers"].take();
-        merged["regions"] = responding_regions(versions).into();
+        merged["regions"] = responding_region_names(versions).into();
         Some(merged)
     }
 
@@ -202,9 +203,9 @@ impl MultiRegionRequest {
         let selected = by_id.into_values().filter_map(|mut versions| {
             let silence = self.merge_silence_versions(&mut versions, &names)?;
             let is_selected = versions.iter().any(|(source, _)| {
-                source.is_selected_by_params(&self.params) && matchers_select_region(&filter, source)
+                source.is_selected_by_params(&self.params) && alert_matchers_select_region(&filter, source)
             });
-            (is_selected && bool_param_or_true(&self.params, silence["status"]["state"].as_str()?))
+            (is_selected && parse_bool_param_defaulting_to_true(&self.params, silence["status"]["state"].as_str()?))
                 .then_some(silence)
         });
 
@@ -308,16 +309,17 @@ impl MultiRegionRequest {
                 silence_from_json(stored).ok().filter(|_| source.is_selected_by_params(&self.params))?;
             let mut silence = changed.clone();
             silence.copy_scope_annotations_from(&stored);
-            // Keep each region's own start time: it was set by that region's clock, and a different
-            // one would make the region create a new silence.
+            // If the update does not change the silence's start, keep the start time stored in each
+            // region: it was set by that region's clock, and a different one would make the region
+            // create a new silence.
             let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
             Some(Silence { id: stored.id, matchers: stored.matchers, starts_at, ..silence })
         };
         self.post_silences(new_id, silence_for).await
     }
 
-    /// Returns the values of `source_region` to which `matchers` and the selected regions restrict
-    /// a new silence, or `None` if it is unrestricted.
+    /// Returns the values of the `source_region` label of global alerts to which `matchers` and the
+    /// request's selected regions restrict a new silence, or `None` if it is unrestricted.
     fn source_regions_for_new_silence(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
         let selects_all = self.sources.iter().all(|source| source.is_selected_by_params(&self.params));
         if selects_all && matchers.iter().all(|matcher| matcher.name() != REGION_LABEL) {
@@ -328,15 +330,15 @@ impl MultiRegionRequest {
             .iter()
             .filter(|source| !source.is_federation && source.is_selected_by_params(&self.params));
         let names = direct.map(|source| source.name.clone()).chain(selects_all.then(String::new));
-        Some(names.filter(|name| selects_global_alerts(matchers, name)).collect())
+        Some(names.filter(|name| matchers_select_global_alerts_of_region(matchers, name)).collect())
     }
 
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
         let is_target = |source: &RegionSource| {
-            source.is_selected_by_params(&self.params) && matchers_select_region(&silence.matchers, source)
+            source.is_selected_by_params(&self.params) && alert_matchers_select_region(&silence.matchers, source)
         };
-        // Nested federations are left out, because each assigns the silence to the regions behind
-        // it.
+        // Leave nested multi-region frontends out of the silence's regions, because each of them
+        // assigns the silence to the regions behind it.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
 
@@ -415,8 +417,8 @@ impl MultiRegionRequest {
         };
 
         let mut response_body = self.build_silence_change_response(id, responses);
-        // A region that runs an earlier version chooses its own silence ID, so such IDs are
-        // reported too.
+        // Also report the silence IDs that differ from the requested one, because a region that
+        // runs an earlier Isobar version chooses its own ID.
         response_body["otherIDs"] = ids
             .iter()
             .filter(|(_, region_id)| region_id != id)
@@ -436,6 +438,6 @@ impl MultiRegionRequest {
                 "a change of a silence did not take effect in all regions"
             );
         }
-        json!({"silenceID": id, "regions": responding_regions(responses), "missingRegions": self.missing.missing_region_names(), "warnings": warnings})
+        json!({"silenceID": id, "regions": responding_region_names(responses), "missingRegions": self.missing.missing_region_names(), "warnings": warnings})
     }
 }

@@ -65,7 +65,7 @@ fn a_backlog_with_a_gap_and_a_failed_scrape_is_stored_in_order() {
 
 #[test]
 fn writes_of_ha_replicas_alternating_in_one_queue_are_held_back_only_once() {
-    let mut node = node_with_steady_ha_pair();
+    let mut node = build_node_with_healthy_ha_pair();
     assert!(
         !node.write_ha_replica_scrape("b", 67, 67)
             && node.write_ha_replica_scrape("b", 78, 67)
@@ -137,8 +137,8 @@ impl RequestComposition {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Only one replica is faulty in each period, so the target is scraped at all times. The relay
-    /// has one ordered queue.
+    /// Only one Prometheus replica of the HA pair is faulty at a time, so the target is always
+    /// scraped. Both replicas write through a relay that has one ordered queue.
     #[test]
     fn ha_pair_behind_a_write_relay_is_deduplicated_without_blocking_the_relay(
         interval in prop::sample::select(vec![2, 5, 15, 60_i64]),
@@ -206,8 +206,9 @@ proptest! {
             }
         }
 
-        // Until the shard detects that the HA pair writes through a relay, it also holds back write
-        // requests to wait for a Prometheus replica that is really down.
+        // Bound the time for which writes were held back. It is not zero: until the shard detects
+        // that the HA pair writes through a relay, it delays requests to wait for a Prometheus
+        // replica that may be down.
         prop_assert!(held_seconds <= 11 * (1 + faults.len() + elections.len()), "held for {held_seconds} s");
 
         let interval = interval * SECOND;
