@@ -275,7 +275,7 @@ impl Upload<'_, '_> {
     }
 
     /// Lists the hashes of the Raft group's snapshot messages and day files that the backup
-    /// repository already has in whole or in part, in the form that `export_group` expects.
+    /// repository already has in whole or in part, in the form that `export_raft_group_snapshot` expects.
     async fn list_hashes_in_backup_repository(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
         let stored = self.repository.list_objects(&format!("{GROUPS}/{group}")).await?;
         let hashes = stored.keys().filter_map(|key| {

@@ -1,4 +1,4 @@
-//! The commands of `isobar`: `run_serve_command` (the default), `query`, `alert`, `cluster`, `federation`,
+//! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`,
 //! `check`, `test`, `backfill`, `tsdb`, `version`.
 //!
 //! # Import

@@ -18,7 +18,7 @@ pub(crate) enum PeerRequest {
     /// Requests the targets that the peer discovers for other nodes; see `TargetsRequest`.
     Discovered = 4,
     /// Requests the discovered targets that no node has reported. The payload has the keys
-    /// (`target_key`) of the reported ones.
+    /// (`scrape_target_identity_hash`) of the reported ones.
     Unlisted = 5,
     /// Requests the discovered targets that relabelling drops (`DroppedTargets`).
     Dropped = 6,

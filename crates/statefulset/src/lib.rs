@@ -115,7 +115,7 @@ impl StatefulSet {
         );
 
         // Ignore a failure to read the StatefulSet: storage must start even without the Kubernetes
-        // API server. `reconcile_periodically` reports the error.
+        // API server. `reconcile_members_periodically` reports the error.
         if let Ok(spec) = set.fetch_statefulset_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
         }

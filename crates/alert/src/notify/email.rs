@@ -120,7 +120,7 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
 }
 
 fn email_address_to_mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {
-    // The address was validated by `parse_addresses`, which accepts addresses that lettre's parser
+    // The address was validated by `parse_email_address_list`, which accepts addresses that lettre's parser
     // rejects.
     Mailbox::new(Some(name).filter(|name| !name.is_empty()), Address::new_dangerous(local, domain))
 }

@@ -1,4 +1,4 @@
-//! Query and label endpoints: `query`, `serve_range_query`, `series`, `labels`, label values, `metadata`, `format_query`,
+//! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`, `format_query`,
 //! `parse_query`, and the table of active queries.
 
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long replica moves may make no progress before a warning is printed.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(60);
 
-/// How long a remote write queue may make no progress before `drain_node` fails.
+/// How long a remote write queue may make no progress before `drain` fails.
 const QUEUE_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Moves the replica of `shard` from node `from` to node `to`, and waits until it has left `from`.

@@ -73,7 +73,7 @@ macro_rules! arithmetic {
             BinaryOp::Mul => $run!(|l: f64, r: f64| l * r),
             BinaryOp::Div => $run!(|l: f64, r: f64| l / r),
             BinaryOp::Mod => $run!(|l: f64, r: f64| l % r),
-            BinaryOp::Pow => $run!(|l: f64, r: f64| pow(l, r)),
+            BinaryOp::Pow => $run!(|l: f64, r: f64| pow_like_go(l, r)),
             BinaryOp::Atan2 => $run!(|l: f64, r: f64| l.atan2(r)),
             _ => $other,
         }
@@ -126,7 +126,7 @@ pub(super) fn apply_binary_op_to_floats(
             let f = $f;
             for (l, r) in lhs.iter_mut().zip(rhs) {
                 let value = f(*l, *r);
-                *l = if is_absent(*l) || is_absent(*r) { ABSENT } else { value };
+                *l = if is_missing_value_marker(*l) || is_missing_value_marker(*r) { ABSENT } else { value };
             }
         }};
     }

@@ -1,4 +1,4 @@
-//! Slopes and areas: `evaluate_promql_deriv`, `predict_linear`, `double_exponential_smoothing`, `evaluate_promql_integral`.
+//! Slopes and areas: `deriv`, `predict_linear`, `double_exponential_smoothing`, `integral`.
 
 use super::{AnnotationSite, Window};
 use crate::column::Cell;

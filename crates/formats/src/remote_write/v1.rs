@@ -49,7 +49,7 @@ pub(super) fn decode_remote_write_v1_request(
 }
 
 fn empty_v1_write_batch(tenant: TenantId) -> WriteBatch {
-    WriteBatch { decode_labels, ..WriteBatch::new(tenant) }
+    WriteBatch { decode_labels: decode_remote_write_v1_labels, ..WriteBatch::new(tenant) }
 }
 
 /// Decodes the label fields of a series (`labels = 1`, each with `name = 1` and `value = 2`).

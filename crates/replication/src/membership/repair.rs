@@ -309,7 +309,7 @@ async fn replace_corrupt_replica(
         tokio::time::sleep(STATE_POLL_INTERVAL).await;
     }
     // Start the new replica here only if the corrupt one is not open. Otherwise
-    // `remove_departed_replicas` closes and deletes it, and then starts the new one.
+    // `delete_replicas_moved_off_this_node` closes and deletes it, and then starts the new one.
     if !context.store.list_open_replicas().contains(&(shard, replica)) {
         membership.replace_failed_replica(shard);
     }

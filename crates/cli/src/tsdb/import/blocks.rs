@@ -34,17 +34,17 @@ pub(super) struct BlockSource {
     blocks: Vec<BlockState>,
     selection: Selection,
     /// The isolated samples (those far from their neighbours in time) of the blocks that have
-    /// replicas. Filled by `check_samples`.
+    /// replicas. Filled by `check_samples_are_decodable`.
     isolated_samples: IsolatedSamples,
     report: MergeReport,
 }
 
 struct BlockState {
     block: Block,
-    /// The time range of the block's selected chunks. Set by `plan_windows`.
+    /// The time range of the block's selected chunks. Set by `plan_import_time_windows`.
     range: Option<TimeRange>,
     /// Whether the block or any of its series has a replica label. The series are taken into
-    /// account only after `plan_windows`.
+    /// account only after `plan_import_time_windows`.
     has_replicas: bool,
     open: Option<OpenBlock>,
 }
