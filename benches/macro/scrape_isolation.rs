@@ -69,7 +69,10 @@ async fn accept_mock_target_connections(listener: TcpListener, responses: Arc<Re
     }
 }
 
-async fn serve_mock_scrape_target_connection(mut stream: TcpStream, responses: &Responses) -> std::io::Result<()> {
+async fn serve_mock_scrape_target_connection(
+    mut stream: TcpStream,
+    responses: &Responses,
+) -> std::io::Result<()> {
     const ENDLESS_BODY_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
     let mut request = Vec::new();
     loop {

@@ -9,7 +9,9 @@ use chunk::{Encoder, decode_float_column};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
-use storage::page::{MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, compact_storage_pages};
+use storage::page::{
+    MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, compact_storage_pages,
+};
 
 /// A deterministic random number generator (splitmix64), so that every run gets the same values.
 struct SplitMix64(u64);
@@ -63,7 +65,8 @@ fn bench_float_column_encoding(c: &mut Criterion) {
     for rows in [32, 480] {
         for kind in KINDS {
             let mut rng = SplitMix64(1);
-            let values: Vec<Vec<f64>> = (0..64).map(|_| generate_sample_values_with_pattern(kind, rows, &mut rng)).collect();
+            let values: Vec<Vec<f64>> =
+                (0..64).map(|_| generate_sample_values_with_pattern(kind, rows, &mut rng)).collect();
             group.throughput(Throughput::Elements(64 * rows as u64));
 
             let mut encoder = Encoder::new();
@@ -91,7 +94,8 @@ fn bench_float_column_encoding(c: &mut Criterion) {
                 b.iter(|| {
                     for bytes in &encoded {
                         out.clear();
-                        decode_float_column(black_box(bytes), rows, &mut out).expect("an encoded column decodes");
+                        decode_float_column(black_box(bytes), rows, &mut out)
+                            .expect("an encoded column decodes");
                     }
                 });
             });
@@ -166,7 +170,8 @@ fn bench_storage_pages(c: &mut Criterion) {
             |readers| {
                 let inputs: Vec<_> = readers.iter().map(|page| MergeInput { page, masks: &[] }).collect();
                 let mut size = 0;
-                compact_storage_pages(&inputs, 480, |bytes, _| size += bytes.len()).expect("pages just built");
+                compact_storage_pages(&inputs, 480, |bytes, _| size += bytes.len())
+                    .expect("pages just built");
                 size
             },
             BatchSize::SmallInput,

@@ -18,8 +18,10 @@ fn bench_remote_write(c: &mut Criterion) {
         seed: 7,
     };
     let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
-    let bodies: Vec<Vec<u8>> =
-        requests.iter().map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default()).collect();
+    let bodies: Vec<Vec<u8>> = requests
+        .iter()
+        .map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default())
+        .collect();
     let samples: u64 = requests.iter().map(|r| r.samples).sum();
 
     let mut group = c.benchmark_group("remote_write_v1");

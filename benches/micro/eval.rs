@@ -159,19 +159,26 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
 
         group.bench_function(query, |b| {
             b.iter(|| {
-                let plan = distribute::plan_distributed_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
-                    .expect("a plan");
+                let plan =
+                    distribute::plan_distributed_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
+                        .expect("a plan");
                 let mut merged = plan.empty_partial_result(&ctx.budget);
                 for node in &nodes {
-                    let bytes =
-                        distribute::evaluate_pushed_down_subexpressions(plan.pushed_down_subexpressions(), node, &ctx, 0)
-                            .expect("a partial")
-                            .encode();
+                    let bytes = distribute::evaluate_pushed_down_subexpressions(
+                        plan.pushed_down_subexpressions(),
+                        node,
+                        &ctx,
+                        0,
+                    )
+                    .expect("a partial")
+                    .encode();
                     let partial =
                         distribute::Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget);
                     merged.merge(partial.expect("the partial decodes")).expect("the partial results merge");
                 }
-                black_box(plan.evaluate_query_from_merged_partials(merged, &ctx).expect("the query evaluates"))
+                black_box(
+                    plan.evaluate_query_from_merged_partials(merged, &ctx).expect("the query evaluates"),
+                )
             });
         });
     }

@@ -49,7 +49,10 @@ fn bench_label_index_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIn
     let selectors = [
         ("name", vec![metric()]),
         ("name and job", vec![metric(), new_label_matcher("job", MatchOp::Equal, "job-3")]),
-        ("name and instance", vec![metric(), new_label_matcher("instance", MatchOp::Equal, "10.0.0.77:9100")]),
+        (
+            "name and instance",
+            vec![metric(), new_label_matcher("instance", MatchOp::Equal, "10.0.0.77:9100")],
+        ),
         ("name and prefix of pod", vec![metric(), new_label_matcher("pod", MatchOp::Regex, "pod-1.*")]),
         ("name and part of pod", vec![metric(), new_label_matcher("pod", MatchOp::Regex, ".*7-abc.*")]),
         ("name and not job", vec![metric(), new_label_matcher("job", MatchOp::NotEqual, "job-3")]),

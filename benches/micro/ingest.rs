@@ -64,8 +64,10 @@ fn bench_routing_to_shards(c: &mut Criterion) {
             seed: 7,
         };
         let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
-        let bodies: Vec<Vec<u8>> =
-            requests.iter().map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default()).collect();
+        let bodies: Vec<Vec<u8>> = requests
+            .iter()
+            .map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default())
+            .collect();
         let decode = || {
             bodies
                 .iter()

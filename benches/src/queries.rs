@@ -78,8 +78,15 @@ pub fn build_benchmark_queries(shape: &WorkloadShape) -> Vec<Query> {
 /// Builds three queries that keep all cores busy: one by computation, and two by large responses,
 /// which are compressed as Grafana requests them.
 pub fn build_background_load_queries(shape: &WorkloadShape) -> [Query; 3] {
-    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..build_benchmark_query_request(shape, query) };
-    [build_benchmark_query_request(shape, &HEAVY_QUERY), compressed(&LARGE_RESPONSE_QUERY), compressed(&SERIES_QUERY)]
+    let compressed = |query| Query {
+        headers: &[("Accept-Encoding", "gzip")],
+        ..build_benchmark_query_request(shape, query)
+    };
+    [
+        build_benchmark_query_request(shape, &HEAVY_QUERY),
+        compressed(&LARGE_RESPONSE_QUERY),
+        compressed(&SERIES_QUERY),
+    ]
 }
 
 fn build_benchmark_query_request(shape: &WorkloadShape, &(name, expression): &(&'static str, &str)) -> Query {

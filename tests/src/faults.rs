@@ -370,7 +370,9 @@ fn run_workload_until_condition(
 /// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
 /// writes continue.
 fn wait_for_injected_syscalls(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
-    run_workload_until_condition(s, "strace affects system calls", |_| Ok(injector.injected_fault_count()? >= count))
+    run_workload_until_condition(s, "strace affects system calls", |_| {
+        Ok(injector.injected_fault_count()? >= count)
+    })
 }
 
 /// A fault that stays active while other faults are injected.

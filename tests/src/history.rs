@@ -229,7 +229,10 @@ impl fmt::Display for Violation {
 /// Parses the result of a range selector over the series of one test client. Returns, for each of
 /// its write requests, a bit mask of the series whose sample is present, and the consistency
 /// violations that are evident from this result alone.
-pub fn parse_query_result_into_sample_bitmasks(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec<Violation>)> {
+pub fn parse_query_result_into_sample_bitmasks(
+    spec: WriterSpec,
+    result: &Value,
+) -> Result<(Vec<u128>, Vec<Violation>)> {
     let mut bits: Vec<u128> = Vec::new();
     let mut violations = Vec::new();
 
@@ -325,7 +328,13 @@ pub fn find_consistency_violations(log: &WriterLog, reads: &[Read]) -> Vec<Viola
         violations.extend(read.violations.iter().cloned());
         match &read.result {
             ReadResult::Samples(bits) => {
-                check_read_samples_against_write_history(log, read, bits, &seen_later[index], &mut violations);
+                check_read_samples_against_write_history(
+                    log,
+                    read,
+                    bits,
+                    &seen_later[index],
+                    &mut violations,
+                );
                 let previous = last_bits.insert(read.reader, bits).unwrap_or_default();
                 for (round, seen) in previous.iter().enumerate() {
                     let gone = seen & !bits.get(round).copied().unwrap_or(0);
@@ -530,7 +539,10 @@ mod tests {
         let mut other = mock_read_with_samples(9, 12, &[0b01]);
         other.reader = 1;
         assert_eq!(
-            format_consistency_violations(&find_consistency_violations(&log, &[mock_read_with_samples(5, 8, &[0b11]), other])),
+            format_consistency_violations(&find_consistency_violations(
+                &log,
+                &[mock_read_with_samples(5, 8, &[0b11]), other]
+            )),
             "",
             "reads are only monotonic per reader"
         );
@@ -559,25 +571,33 @@ mod tests {
         let value = |round| spec.sample_value(round, 0).to_string();
         let result = |values: Value| json!([{"metric": {"n": "0"}, "values": values}]);
 
-        let (bits, violations) =
-            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(0)], [11.0, value(1)]]))).unwrap();
+        let (bits, violations) = parse_query_result_into_sample_bitmasks(
+            spec,
+            &result(json!([[10.0, value(0)], [11.0, value(1)]])),
+        )
+        .unwrap();
         assert_eq!((bits, format_consistency_violations(&violations)), (vec![1, 1], String::new()));
 
-        let (_, violations) =
-            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(0)], [10.0, value(0)]]))).unwrap();
+        let (_, violations) = parse_query_result_into_sample_bitmasks(
+            spec,
+            &result(json!([[10.0, value(0)], [10.0, value(0)]])),
+        )
+        .unwrap();
         assert!(
             matches!(violations[0], Violation::Duplicate { series: (1, 0), timestamp: 10_000 }),
             "{}",
             format_consistency_violations(&violations)
         );
 
-        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(1)]]))).unwrap();
+        let (_, violations) =
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(1)]]))).unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another value: {}",
             format_consistency_violations(&violations)
         );
-        let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.5, value(0)]]))).unwrap();
+        let (_, violations) =
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.5, value(0)]]))).unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another time: {}",
@@ -600,7 +620,11 @@ mod tests {
         let value = spec.sample_value(0, 2).to_string();
         let result = json!([{"metric": {"n": "2"}, "values": [[10.0, value]]}]);
         let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result).unwrap();
-        assert!(matches!(violations[..], [Violation::Phantom { .. }]), "{}", format_consistency_violations(&violations));
+        assert!(
+            matches!(violations[..], [Violation::Phantom { .. }]),
+            "{}",
+            format_consistency_violations(&violations)
+        );
 
         let other = json!({"count": "1", "sum": value});
         let result = json!([{"metric": {"n": "2"}, "histograms": [[10.0, other]]}]);
@@ -617,9 +641,18 @@ mod tests {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let total = log.spec.sum_of_round_values(0) + log.spec.sum_of_round_values(1);
         let partial = find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
-        assert!(matches!(partial[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&partial));
-        let too_much = find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
-        assert!(matches!(too_much[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&too_much));
+        assert!(
+            matches!(partial[..], [Violation::Sums { .. }]),
+            "{}",
+            format_consistency_violations(&partial)
+        );
+        let too_much =
+            find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
+        assert!(
+            matches!(too_much[..], [Violation::Sums { .. }]),
+            "{}",
+            format_consistency_violations(&too_much)
+        );
 
         let unacked = build_write_history(&[(0, None)]);
         let falling = find_consistency_violations(
@@ -629,7 +662,11 @@ mod tests {
                 mock_read_with_count_and_sum(7, 8, 1.0, 0.0),
             ],
         );
-        assert!(matches!(falling[..], [Violation::Sums { .. }]), "{}", format_consistency_violations(&falling));
+        assert!(
+            matches!(falling[..], [Violation::Sums { .. }]),
+            "{}",
+            format_consistency_violations(&falling)
+        );
     }
 
     #[test]
@@ -637,6 +674,10 @@ mod tests {
         let mut log = build_write_history(&[(0, None)]);
         log.rejections.push("400 no".into());
         let violations = find_consistency_violations(&log, &[]);
-        assert!(matches!(violations[..], [Violation::Rejected { .. }]), "{}", format_consistency_violations(&violations));
+        assert!(
+            matches!(violations[..], [Violation::Rejected { .. }]),
+            "{}",
+            format_consistency_violations(&violations)
+        );
     }
 }

@@ -151,7 +151,9 @@ impl Load {
             let writer = writer.with_timeout(WRITE_TIMEOUT).with_histograms();
             specs.push(writer.sample_generation_spec());
             let shared = Arc::clone(&shared);
-            writers.push(std::thread::Builder::new().spawn(move || run_write_client_loop(&shared, writer, index))?);
+            writers.push(
+                std::thread::Builder::new().spawn(move || run_write_client_loop(&shared, writer, index))?,
+            );
         }
 
         let readers = (0..readers).map(|number| {
@@ -269,7 +271,12 @@ fn run_write_client_loop(shared: &Shared, mut writer: Writer, index: usize) -> W
     }
 }
 
-fn run_query_client_loop(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut random: Random) -> Reader {
+fn run_query_client_loop(
+    shared: &Shared,
+    mut reader: Reader,
+    specs: &[WriterSpec],
+    mut random: Random,
+) -> Reader {
     let mut node = 0;
     let mut failed = false;
     loop {

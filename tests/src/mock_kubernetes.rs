@@ -210,7 +210,10 @@ impl MockKubernetes {
         let state = self.state.0.lock();
         let path = parts.join("/");
         let list_kind = |kind: &str| {
-            state.kinds.get(kind).map(|changes| (kubernetes_objects_after_watch_events(changes), changes.len()))
+            state
+                .kinds
+                .get(kind)
+                .map(|changes| (kubernetes_objects_after_watch_events(changes), changes.len()))
         };
         if let Some((items, version)) =
             list_kind(&path).or_else(|| (path == "v1/pods").then(Default::default))

@@ -178,7 +178,10 @@ mod tests {
         {
             let mut other = returned.clone();
             *other.pointer_mut(pointer).context("no such field")? = json!(value);
-            assert!(!histogram_matches_response(&build_test_writer_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
+            assert!(
+                !histogram_matches_response(&build_test_writer_histogram(&spec, 1, 2), &other)?,
+                "{pointer} {value}"
+            );
         }
 
         let custom = WriterSpec { id: 3, ..spec };

@@ -73,7 +73,11 @@ pub fn run_production_like_fault_test(plan: &Plan) -> Result<()> {
     let mut production = Production::start_production_cluster(plan).context("starting the cluster")?;
     let Err(error) = production.run_workloads_with_random_faults(plan) else { return Ok(()) };
 
-    let logs = crate::scenario::save_failed_scenario_logs("production", plan.seed, &production.cluster.all_node_logs())?;
+    let logs = crate::scenario::save_failed_scenario_logs(
+        "production",
+        plan.seed,
+        &production.cluster.all_node_logs(),
+    )?;
     Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
 }
 

@@ -446,9 +446,22 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
     let closed_cleanly = {
         let (downstream_read, downstream_write) = downstream.split();
         let (upstream_read, upstream_write) = upstream.split();
-        let forward =
-            forward_tcp_stream_with_faults(&shared, &connection, false, downstream_read, upstream_write, hello_bytes);
-        let reverse = forward_tcp_stream_with_faults(&shared, &connection, true, upstream_read, downstream_write, Vec::new());
+        let forward = forward_tcp_stream_with_faults(
+            &shared,
+            &connection,
+            false,
+            downstream_read,
+            upstream_write,
+            hello_bytes,
+        );
+        let reverse = forward_tcp_stream_with_faults(
+            &shared,
+            &connection,
+            true,
+            upstream_read,
+            downstream_write,
+            Vec::new(),
+        );
         tokio::select! {
             both = async { tokio::try_join!(forward, reverse) } => both.is_ok(),
             _ = resets.wait_for(|reset| *reset) => false,
@@ -491,7 +504,8 @@ async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Un
         let mut bytes = initial_bytes;
         loop {
             if !bytes.is_empty() {
-                let delivery = shared.schedule_delivery_under_network_faults(connection, is_reverse, bytes.len());
+                let delivery =
+                    shared.schedule_delivery_under_network_faults(connection, is_reverse, bytes.len());
                 if sender.send((delivery, std::mem::take(&mut bytes))).await.is_err() {
                     return Ok(());
                 }

@@ -287,7 +287,12 @@ impl QueryGenerator {
                 [r#"{__name__=~"g|k",code="200"}"#, r#"{__name__=~"c_total|d_total"}"#, "c_total smoothed"];
             return self.random.pick_random_element(&choices).to_owned();
         }
-        format!("{}{}{}", self.random_metric_name(), self.random_matchers(), self.random_offset_or_at_modifier())
+        format!(
+            "{}{}{}",
+            self.random_metric_name(),
+            self.random_matchers(),
+            self.random_offset_or_at_modifier()
+        )
     }
 
     fn random_range_vector(&mut self, depth: usize) -> String {

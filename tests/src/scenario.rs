@@ -193,7 +193,11 @@ pub fn run_scenario_on_cluster_with_background_faults(
 
 /// Adds the consistency violations that clients have observed so far to an error that ended a
 /// scenario early.
-fn add_consistency_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
+fn add_consistency_violations_to_error(
+    error: anyhow::Error,
+    load: Load,
+    mut reads: Vec<Read>,
+) -> anyhow::Error {
     let finished_load = match load.stop_clients() {
         Ok(done) => done,
         Err(load_error) => return error.context(load_error),

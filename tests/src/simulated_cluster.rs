@@ -2,7 +2,9 @@
 //! wire encoding but in one process. The result can be compared with a local evaluation over all
 //! series.
 
-use engine::distribute::{Fragment, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query};
+use engine::distribute::{
+    Fragment, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query,
+};
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate_promql_query};
 use model::seam::fake::MemorySource;
 use model::seam::{
@@ -136,8 +138,12 @@ impl SimulatedCluster {
     fn evaluate_query_fragment_on_node(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
         let ctx = fragment.eval_context(QueryBudget::unlimited());
-        let partial =
-            evaluate_pushed_down_subexpressions(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
+        let partial = evaluate_pushed_down_subexpressions(
+            &fragment.parts,
+            &MultiShardSource(&self.nodes[node]),
+            &ctx,
+            node as u32,
+        );
         Ok(partial.map_err(|e| e.to_string())?.encode())
     }
 
@@ -225,7 +231,11 @@ impl SimulatedCluster {
 ///
 /// # Errors
 /// Returns a description of the difference.
-pub fn check_query_results_and_annotations_match(local: &Outcome, distributed: &Outcome, query: &str) -> Result<(), String> {
+pub fn check_query_results_and_annotations_match(
+    local: &Outcome,
+    distributed: &Outcome,
+    query: &str,
+) -> Result<(), String> {
     match (local, distributed) {
         (Err(a), Err(b)) if a == b => Ok(()),
         (Ok(a), Ok(b)) => {

@@ -81,7 +81,10 @@ impl Sink {
     }
 }
 
-fn serve_mock_remote_write_connection(mut stream: TcpStream, shared: &Mutex<(SinkRecord, u16)>) -> Result<()> {
+fn serve_mock_remote_write_connection(
+    mut stream: TcpStream,
+    shared: &Mutex<(SinkRecord, u16)>,
+) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
         let mut line = String::new();

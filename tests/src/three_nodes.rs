@@ -13,7 +13,12 @@ use crate::node::Node;
 ///
 /// # Errors
 /// Fails if the node does not start. The error includes its log.
-pub fn spawn_node_of_three_node_cluster(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
+pub fn spawn_node_of_three_node_cluster(
+    dir: &Path,
+    name: &str,
+    join: Option<&str>,
+    flags: &[&str],
+) -> Result<(Node, String)> {
     let mut args = vec![
         "--cluster.name=eu".to_owned(),
         "--cluster.bootstrap-expect=3".to_owned(),

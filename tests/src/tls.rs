@@ -124,7 +124,11 @@ impl Security {
     }
 }
 
-fn forward_http_requests_over_tls(client: TcpStream, upstream: &str, config: Arc<ClientConfig>) -> Result<()> {
+fn forward_http_requests_over_tls(
+    client: TcpStream,
+    upstream: &str,
+    config: Arc<ClientConfig>,
+) -> Result<()> {
     let socket = TcpStream::connect(upstream)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(CLUSTER_TIMEOUT))?;

@@ -44,7 +44,8 @@ fn write_samples_for_two_jobs(node: &Node, base: i64) -> Result<()> {
             batch.push(series);
         }
 
-        let response = send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&batch))?;
+        let response =
+            send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&batch))?;
         ensure!(response.status == 204, "{response:?}");
     }
     Ok(())
@@ -88,7 +89,10 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     ensure!(status == 200 && name.len() == "20060102T150405Z-0123456789abcdef".len(), "{status} {response}");
     let later = Series::from_labels(&[("__name__", "later"), ("job", "kept"), ("instance", "x")])
         .with_float(base, 1.0);
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[later]))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[later]))?.status
+            == 204
+    );
 
     // A node starts from the snapshot while the original runs, and restarts after both have
     // accepted new writes.
@@ -105,7 +109,13 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     let restored_only = Series::from_labels(&[("__name__", "own"), ("job", "kept"), ("instance", "i1")])
         .with_float(base, 2.0);
     ensure!(
-        send_write_request(&mut restored.client(), Version::V2, None, &encode_remote_write_v2(&[restored_only]))?.status
+        send_write_request(
+            &mut restored.client(),
+            Version::V2,
+            None,
+            &encode_remote_write_v2(&[restored_only])
+        )?
+        .status
             == 204
     );
     restored.kill()?;

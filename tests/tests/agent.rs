@@ -94,8 +94,11 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     sink.set_response_status(204);
     let scrape_count = stubs.recorded_scrapes().len() as i64;
     agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
-        let has_caught_up =
-            |path| sequence_numbers_of_forwarded_scrapes(&sink, path).last().is_some_and(|number| *number >= scrape_count);
+        let has_caught_up = |path| {
+            sequence_numbers_of_forwarded_scrapes(&sink, path)
+                .last()
+                .is_some_and(|number| *number >= scrape_count)
+        };
         Ok((has_caught_up("a") && has_caught_up("b")).then_some(()))
     })?;
 
@@ -247,7 +250,9 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
         let mut agent = Node::start(&dir.path().join("none"), &flags)?;
         for _ in 0..writes {
             let timestamp = SystemClock::new().now_ms().max(acked.last().map_or(0, |last| last + 1));
-            let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)]);
+            let body = encode_remote_write_v1(&[
+                Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)
+            ]);
             let response = send_write_request(&mut agent.client(), Version::V1, None, &body)?;
             ensure!(response.status == 204, "{response:?}");
             acked.push(timestamp);

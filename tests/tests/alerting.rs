@@ -52,7 +52,8 @@ receivers:
   slack_configs: [{{channel: '#ops', text: '{{{{ range .Alerts }}}}{{{{ .Annotations.summary }}}}{{{{ end }}}}'}}]
 "
     );
-    let mut node = start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
+    let mut node =
+        start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
 
     let hook = node.poll_until_some(TIMEOUT, "the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "firing"))
@@ -70,8 +71,9 @@ receivers:
     );
     ensure!(hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}", "{hook}");
 
-    let slack =
-        node.poll_until_some(TIMEOUT, "slack", |_| Ok(receivers.find_notification_body("/slack/canary", |_| true)))?;
+    let slack = node.poll_until_some(TIMEOUT, "slack", |_| {
+        Ok(receivers.find_notification_body("/slack/canary", |_| true))
+    })?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
     ensure!(
         slack["channel"] == "#ops" && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
@@ -121,8 +123,13 @@ receivers:
 "
     );
 
-    let mut node = start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
-    node.poll_until_some(TIMEOUT, "the webhook", |_| Ok(receivers.find_notification_body("/hook", |_| true)))?;
+    let mut node =
+        start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
+    node.poll_until_some(
+        TIMEOUT,
+        "the webhook",
+        |_| Ok(receivers.find_notification_body("/hook", |_| true)),
+    )?;
 
     // The webhook that never responds and the one whose response never ends are both retried.
     let attempts = |path: &str| receivers.notifications_at(path).len();
@@ -186,7 +193,11 @@ fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
 #[test]
 fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_node_with_alerting_config(dir.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
+    let mut node = start_node_with_alerting_config(
+        dir.path(),
+        NO_RULES,
+        "route: {receiver: a}\nreceivers: [{name: a}]",
+    )?;
     node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
         post_json(node, "/api/v2/alerts", &json!([])).map(Some)
     })?;
@@ -325,8 +336,11 @@ fn amtool_works_unchanged() -> Result<()> {
     let amtool = binary_lookup.map_err(anyhow::Error::msg)?;
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let mut node =
-        start_node_with_alerting_config(dir.path(), NO_RULES, &(two_webhooks_config(&receivers.address) + UNUSED_RECEIVERS))?;
+    let mut node = start_node_with_alerting_config(
+        dir.path(),
+        NO_RULES,
+        &(two_webhooks_config(&receivers.address) + UNUSED_RECEIVERS),
+    )?;
 
     for prefix in ["", "/alertmanager"] {
         let address = format!("{}{prefix}", node.address);
@@ -335,7 +349,8 @@ fn amtool_works_unchanged() -> Result<()> {
     }
 
     node.poll_until_some(TIMEOUT, "the alert", |_| {
-        Ok(receivers.find_notification_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
+        Ok(receivers
+            .find_notification_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
     })?;
     node.stop()?;
     Ok(())
@@ -345,7 +360,8 @@ fn amtool_works_unchanged() -> Result<()> {
 fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let mut node = start_node_with_alerting_config(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
+    let mut node =
+        start_node_with_alerting_config(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
     let address = node.address.clone();
     let isobar = |args: &[&str]| {
         let args = if args[0] == "alert" { &args[1..] } else { args };
@@ -441,8 +457,9 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
     write_config_files(directory.path(), NO_RULES, alertmanager)?;
     let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
     let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
-    let node =
-        &nodes[(poll_until_some_or_timeout("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
+    let node = &nodes[(poll_until_some_or_timeout("a node holds the lease", || find_lease_holder(&nodes))?
+        + 1)
+        % nodes.len()];
 
     let get = |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
     let send_as_karma = |method: &str, path: &str, body: &Value| -> Result<Value> {
@@ -471,10 +488,10 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
         "matchers": [{"name": "alertname", "value": "(A|B)", "isRegex": true, "isEqual": true}],
         "startsAt": "2020-01-01T00:00:00.000Z", "endsAt": "2100-01-01T00:00:00.000Z", "createdBy": "me", "comment": "ACK!",
     });
-    let id =
-        poll_until_some_or_timeout("a silence is created", || send_as_karma("POST", "/api/v2/silences", &silence).map(Some))?
-            ["silenceID"]
-            .clone();
+    let id = poll_until_some_or_timeout("a silence is created", || {
+        send_as_karma("POST", "/api/v2/silences", &silence).map(Some)
+    })?["silenceID"]
+        .clone();
 
     let group = &get("/api/v2/alerts/groups")?[0];
     let alert = &group["alerts"][0];
@@ -514,7 +531,10 @@ fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
 }
 
 /// Polls `poll` until it returns a value. Errors are retried until the timeout.
-fn poll_until_some_or_timeout<T>(description: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+fn poll_until_some_or_timeout<T>(
+    description: &str,
+    mut poll: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let clock = SystemClock::new();
     let deadline = clock.monotonic_time() + TIMEOUT;
     loop {
@@ -536,7 +556,8 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
-        let holder = poll_until_some_or_timeout("a node holds the alerting lease", || find_lease_holder(&nodes))?;
+        let holder =
+            poll_until_some_or_timeout("a node holds the alerting lease", || find_lease_holder(&nodes))?;
         // Every node accepts alerts, whether or not it holds the alerting lease.
         let other = (holder + 1) % 3;
         post_json(&nodes[other], "/api/v2/alerts", &build_alert_burst(round))?;
@@ -557,7 +578,8 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?;
+        let (mut restarted, _) =
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?;
         restarted.wait_until_ready()?;
         names.push(name);
         nodes.push(restarted);
@@ -573,8 +595,9 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
 
     let mut repeats = 0;
     for name in (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}"))) {
-        let mut keys =
-            poll_until_some_or_timeout(&name, || Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty())))?;
+        let mut keys = poll_until_some_or_timeout(&name, || {
+            Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty()))
+        })?;
         repeats += keys.len() - 1;
         keys.dedup();
         ensure!(keys.len() == 1, "{name} was notified with different keys: {keys:?}");
@@ -665,7 +688,11 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     let isobar_received = Receivers::start()?;
     let alertmanager_received = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let node = start_node_with_alerting_config(dir.path(), NO_RULES, &complex_routing_config(&isobar_received.address))?;
+    let node = start_node_with_alerting_config(
+        dir.path(),
+        NO_RULES,
+        &complex_routing_config(&isobar_received.address),
+    )?;
 
     let config = dir.path().join("theirs.yml");
     std::fs::write(&config, complex_routing_config(&alertmanager_received.address))?;

@@ -125,10 +125,13 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.kill()?;
     }
     drop(address);
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), killed, None, &[&config])?;
+    let (first, address) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), killed, None, &[&config])?;
     nodes.push(first);
     for name in names {
-        nodes.push(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?.0);
+        nodes.push(
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?.0,
+        );
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -235,8 +238,9 @@ receivers:
 
     post_alert(&node, "First", "2")?;
     node.poll_until_some(TIMEOUT, "an update of the first group", |_| {
-        Ok(receivers
-            .find_notification_body("/pager", |body| body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)))
+        Ok(receivers.find_notification_body("/pager", |body| {
+            body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)
+        }))
     })?;
     ensure!(
         receivers.notifications_at("/pager").len() == before + 2,
@@ -313,7 +317,8 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?;
+        let (node, address) =
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?;
         nodes.push((name, node, address));
     }
     nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
@@ -348,7 +353,9 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
         Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(()))
     })?;
 
-    let restart = |name: &&str| Ok(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?.0);
+    let restart = |name: &&str| {
+        Ok(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?.0)
+    };
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
@@ -435,8 +442,9 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
-    let notification = node
-        .poll_until_some(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_notification_body("/team", |_| true)))?;
+    let notification = node.poll_until_some(2 * TIMEOUT, "the built-in alert", |_| {
+        Ok(receivers.find_notification_body("/team", |_| true))
+    })?;
     let summary = notification["commonAnnotations"]["summary"].to_string();
     ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{notification}");
     Ok(())

@@ -12,7 +12,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::has_test_prerequisites;
 use tests::node::{LaunchOptions, Node};
-use tests::peer::{ChildGuard, debian_prometheus_server_path, debian_prometheus_binary};
+use tests::peer::{ChildGuard, debian_prometheus_binary, debian_prometheus_server_path};
 use tests::wire::WriteRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,12 +71,15 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     )?;
     ensure!(range.lines().count() == 4, "{range}");
 
-    let series = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "series", "--match=seen", &server])?;
+    let series =
+        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "series", "--match=seen", &server])?;
     ensure!(series.lines().count() == 2 && series.contains("instance=\"b\""), "{series}");
-    let labels = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "labels", &server, "instance"])?;
+    let labels =
+        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "labels", &server, "instance"])?;
     ensure!(labels.split_whitespace().collect::<Vec<_>>() == ["a", "b"], "{labels}");
-    let error =
-        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "instant", &server, "sum("]).unwrap_err().to_string();
+    let error = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "instant", &server, "sum("])
+        .unwrap_err()
+        .to_string();
     ensure!(error.contains("parse error"), "{error}");
 
     run_binary_and_capture_stdout(&promtool, dir.path(), &["debug", "all", &server])?;
@@ -488,8 +491,11 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     let working_dir = dir.path();
     for host in ["127.0.0.1", "[::1]", "localhost"] {
         let url = format!("http://{host}:9090/-/healthy");
-        let response =
-            run_binary_and_capture_stdout("nsenter", working_dir, &["-t", &pid, "-n", "curl", "-s", "-S", "-g", &url])?;
+        let response = run_binary_and_capture_stdout(
+            "nsenter",
+            working_dir,
+            &["-t", &pid, "-n", "curl", "-s", "-S", "-g", &url],
+        )?;
         ensure!(response.contains("Healthy"), "{host}: {response}");
     }
     node.stop()?;
@@ -503,7 +509,9 @@ fn unescaped_urls_and_multipart_forms_are_accepted() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (node, end) = start_node_with_data(dir.path(), &["--web.enable-admin-api"])?;
     let server = format!("http://{}", node.address);
-    let curl = |args: &[&str]| run_binary_and_capture_stdout("curl", dir.path(), &[&["-s", "-S", "-g"][..], args].concat());
+    let curl = |args: &[&str]| {
+        run_binary_and_capture_stdout("curl", dir.path(), &[&["-s", "-S", "-g"][..], args].concat())
+    };
     let time = end.to_string();
 
     for (path, expected) in [

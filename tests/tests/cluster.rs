@@ -115,7 +115,8 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
+    let (mut restarted, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
     restarted.poll_until_some(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {

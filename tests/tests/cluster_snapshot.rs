@@ -219,10 +219,13 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     ];
 
     let other_nodes_dir = dir.path();
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", None, &flags)?;
+    let (first, address) =
+        three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", None, &flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(three_nodes::spawn_node_of_three_node_cluster(other_nodes_dir, name, Some(&address), &flags)?.0);
+        nodes.push(
+            three_nodes::spawn_node_of_three_node_cluster(other_nodes_dir, name, Some(&address), &flags)?.0,
+        );
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -246,7 +249,9 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
             })
             .collect();
         ensure!(
-            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204
+            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&series))?
+                .status
+                == 204
         );
     }
 
@@ -285,7 +290,8 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", Some(&peer), &flags)?;
+    let (mut restarted, _) =
+        three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", Some(&peer), &flags)?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),

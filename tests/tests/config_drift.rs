@@ -25,7 +25,8 @@ fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str;
         }
 
         let flag = format!("--config.file={}", dir.join("prometheus.yml").display());
-        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(root, name, join.as_deref(), &[&flag])?;
+        let (node, address) =
+            three_nodes::spawn_node_of_three_node_cluster(root, name, join.as_deref(), &[&flag])?;
         nodes.push(node);
         join.get_or_insert(address);
     }
@@ -113,8 +114,9 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
         start_nodes_with_configs(root.path(), &[], [&config("house"), &config("house"), &config("team-b")])?;
     wait_for_ui_banner(&mut nodes[2], "default-tenant differs on node c")?;
 
-    let body =
-        encode_remote_write_v1(&[Series::from_labels(&[("__name__", "x")]).with_float(SystemClock::new().now_ms(), 1.0)]);
+    let body = encode_remote_write_v1(&[
+        Series::from_labels(&[("__name__", "x")]).with_float(SystemClock::new().now_ms(), 1.0)
+    ]);
     ensure!(send_write_request(&mut nodes[2].client(), Version::V1, None, &body)?.status == 503);
     ensure!(nodes[2].http_get("/api/v1/query?query=up")?.0 == 503);
     ensure!(

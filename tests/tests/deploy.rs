@@ -47,7 +47,9 @@ fn helm_chart_file_path(file: &str) -> PathBuf {
 fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
     let requirements = helm_chart_file_path("check/requirements.txt");
     let found = run_command_and_capture_stdout(&mut Command::new(script_path("helm.sh"))).and_then(|helm| {
-        let python = run_command_and_capture_stdout(Command::new(script_path("python.sh")).arg(requirements).arg("helm"))?;
+        let python = run_command_and_capture_stdout(
+            Command::new(script_path("python.sh")).arg(requirements).arg("helm"),
+        )?;
         Ok((helm, python))
     });
 
@@ -63,7 +65,8 @@ fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
 
 #[test]
 fn the_chart_is_valid_for_kubernetes() -> Result<()> {
-    let Some(mut check) = build_helm_chart_check_command(&["check", &binary_path().display().to_string()])? else {
+    let Some(mut check) = build_helm_chart_check_command(&["check", &binary_path().display().to_string()])?
+    else {
         return Ok(());
     };
     let output = run_command_and_capture_stdout(&mut check)?;
@@ -76,7 +79,8 @@ fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
     if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
-    let output = run_command_and_capture_stdout(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
+    let output =
+        run_command_and_capture_stdout(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
     ensure!(output.ends_with("purged without"), "{output}");
     Ok(())
 }
@@ -95,7 +99,9 @@ impl Pods {
     /// Builds the image in `dir`, starts the `rendered` pods and waits until they are ready. The
     /// network supports up to `max_pods` pods.
     fn install_chart(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
-        let archive = run_command_and_capture_stdout(Command::new(script_path("image.sh")).arg(binary_path()).arg(dir))?;
+        let archive = run_command_and_capture_stdout(
+            Command::new(script_path("image.sh")).arg(binary_path()).arg(dir),
+        )?;
         run_command_and_capture_stdout(
             Command::new(script_path("image-run.sh")).args(["unpack", &archive]).arg(dir.join("image")),
         )?;
@@ -302,7 +308,9 @@ fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Resu
         return Ok(());
     }
     let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
-    let (Some(three), Some(five)) = (render_helm_chart_pod_specs(&[])?, render_helm_chart_pod_specs(&scale_out_flags)?) else {
+    let (Some(three), Some(five)) =
+        (render_helm_chart_pod_specs(&[])?, render_helm_chart_pod_specs(&scale_out_flags)?)
+    else {
         return Ok(());
     };
     ensure!((three.len(), five.len()) == (3, 5), "{} and {} pods", three.len(), five.len());
@@ -426,7 +434,9 @@ files:
 ",
     )?;
 
-    let Some(pod_specs) = render_helm_chart_pod_specs(&[&format!("--values={}", values.display())])? else { return Ok(()) };
+    let Some(pod_specs) = render_helm_chart_pod_specs(&[&format!("--values={}", values.display())])? else {
+        return Ok(());
+    };
     let frontend = pod_specs.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
     let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
     nodes[frontend].poll_until_some(

@@ -13,7 +13,10 @@ use model::seam::fake::MemorySource;
 use model::{Labels, StepGrid, TenantId};
 use promql::{ParseOptions, parse};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::simulated_cluster::{SimulatedCluster, check_query_results_and_annotations_match, check_query_values_match_or_both_fail, evaluate_query_without_distribution};
+use tests::simulated_cluster::{
+    SimulatedCluster, check_query_results_and_annotations_match, check_query_values_match_or_both_fail,
+    evaluate_query_without_distribution,
+};
 
 fn build_promql_eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
     EvalContext {
@@ -142,7 +145,11 @@ fn random_distributed_queries_match_local_evaluation() {
                 type_and_unit_labels: random.chance_one_in(3),
                 use_start_timestamps: random.chance_one_in(3),
             };
-            let ctx = build_promql_eval_context(if instant { start } else { TIME_RANGE_MS.1 + 60_000 }, instant, features);
+            let ctx = build_promql_eval_context(
+                if instant { start } else { TIME_RANGE_MS.1 + 60_000 },
+                instant,
+                features,
+            );
 
             let expected = evaluate_query_without_distribution(&expr, grid, &source, &ctx);
             match &expected {
@@ -165,15 +172,17 @@ fn random_distributed_queries_match_local_evaluation() {
                 let reparsed =
                     parse(&printed, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{printed}: {e}"));
                 assert_eq!(reparsed.to_string(), expr.to_string(), "{text}");
-                if let Err(difference) =
-                    check_query_values_match_or_both_fail(&expected, &evaluate_query_without_distribution(&reparsed, grid, &source, &ctx))
-                {
+                if let Err(difference) = check_query_values_match_or_both_fail(
+                    &expected,
+                    &evaluate_query_without_distribution(&reparsed, grid, &source, &ctx),
+                ) {
                     mismatches.push(format!("seed {seed}: {text}\nprinted: {printed}\n{difference}"));
                 }
             }
 
             let mut check = |layout: &str, outcome| {
-                if let Err(difference) = check_query_results_and_annotations_match(&expected, &outcome, &text) {
+                if let Err(difference) = check_query_results_and_annotations_match(&expected, &outcome, &text)
+                {
                     mismatches
                         .push(format!("seed {seed}, {layout}, {features:?}, {grid:?}: {text}\n{difference}"));
                 }
@@ -257,9 +266,11 @@ fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
                 false,
                 Features { delayed_name_removal, ..Features::default() },
             );
-            let has_input =
-                plan_distributed_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_join_operand_plans().len()
-                    > 0;
+            let has_input = plan_distributed_query(&expr, grid, &ctx, Pushdown::Joins)
+                .unwrap()
+                .broadcast_join_operand_plans()
+                .len()
+                > 0;
             let sent = has_input
                 && cluster.evaluate_with_pushdown(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");

@@ -25,7 +25,8 @@ fn start_node(dir: &Path, flags: &[&str]) -> Result<Node> {
 }
 
 fn remote_write_series_to_node(node: &Node, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response = send_write_request(&mut node.client(), Version::V2, tenant, &encode_remote_write_v2(series))?;
+    let response =
+        send_write_request(&mut node.client(), Version::V2, tenant, &encode_remote_write_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }

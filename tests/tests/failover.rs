@@ -329,7 +329,10 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     wait_for_sent_samples(samples_sent + 1_000.0)?;
     for counter in ["samples_failed_total", "samples_dropped_total"] {
-        let count = fetch_instant_query_value(&prometheus_address, &format!("sum(prometheus_remote_storage_{counter})"))?;
+        let count = fetch_instant_query_value(
+            &prometheus_address,
+            &format!("sum(prometheus_remote_storage_{counter})"),
+        )?;
         ensure!(count == 0.0, "{counter}: {count}");
     }
 
@@ -398,7 +401,12 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let mut writers = Vec::new();
     for (id, shard) in (1..).zip(all_test_cluster_shard_ids()) {
-        let writer = Writer::with_instances(id, 14, vec![find_instance_label_routed_to_shard(shard)?], Arc::clone(&clock));
+        let writer = Writer::with_instances(
+            id,
+            14,
+            vec![find_instance_label_routed_to_shard(shard)?],
+            Arc::clone(&clock),
+        );
         writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
 
@@ -457,8 +465,10 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let mut cluster = Cluster::start(Options::new(15))?;
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let instances: Vec<String> =
-        all_test_cluster_shard_ids().into_iter().map(find_instance_label_routed_to_shard).collect::<Result<_>>()?;
+    let instances: Vec<String> = all_test_cluster_shard_ids()
+        .into_iter()
+        .map(find_instance_label_routed_to_shard)
+        .collect::<Result<_>>()?;
     let mut id = 0;
     let mut acked = 0;
     let mut slowest = Duration::ZERO;
@@ -498,7 +508,10 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let after = raft_terms_of_led_shards_per_node(&cluster)?;
     let busy = 1.0 - (idle_after - idle_before) as f64 / (total_after - total_before) as f64;
     ensure!(busy > 0.98, "the cores were busy for {busy:.3} of the time only");
-    ensure!(before.iter().flatten().count() >= all_test_cluster_shard_ids().len(), "every shard has a leader: {before:?}");
+    ensure!(
+        before.iter().flatten().count() >= all_test_cluster_shard_ids().len(),
+        "every shard has a leader: {before:?}"
+    );
     ensure!(before == after, "leaders changed: {before:?}, then {after:?}");
 
     println!(

@@ -87,7 +87,8 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     ensure!(code == 503 && body.contains("shard"), "{code} {body}");
 
     // Queries succeed again after the node restarts at another address.
-    let (restarted, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), FLAGS)?;
+    let (restarted, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), FLAGS)?;
     nodes.push(restarted);
     nodes[2].wait_until_ready()?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all shards respond again", |node| {

@@ -68,7 +68,11 @@ fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()
         // anything depends on it.
         faults.push(Fault::PowerCutAll);
     }
-    run_fault_scenario_and_print_report("f12-older-folder", disks.unwrap_or_else(|| Options::new(121)), &faults)
+    run_fault_scenario_and_print_report(
+        "f12-older-folder",
+        disks.unwrap_or_else(|| Options::new(121)),
+        &faults,
+    )
 }
 
 #[test]
@@ -155,7 +159,11 @@ fn f4_f5_packet_loss_keeps_i1_to_i6_i11_i13() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(45, &[Requirement::Namespaces]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
+    run_fault_scenario_and_print_report(
+        "f4-f5-packets",
+        options,
+        &[Fault::PacketLoss, Fault::PacketPartition],
+    )
 }
 
 #[test]

@@ -48,10 +48,19 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(&disks[0].mount_point(), names[0], None, &flags)?;
+    let (first, address) =
+        three_nodes::spawn_node_of_three_node_cluster(&disks[0].mount_point(), names[0], None, &flags)?;
     let mut nodes = vec![first];
     for i in [1, 2] {
-        nodes.push(three_nodes::spawn_node_of_three_node_cluster(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
+        nodes.push(
+            three_nodes::spawn_node_of_three_node_cluster(
+                &disks[i].mount_point(),
+                names[i],
+                Some(&address),
+                &flags,
+            )?
+            .0,
+        );
     }
     for node in &mut nodes {
         node.wait_until_ready()?;

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary};
-use tests::remote_write::{Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request};
+use tests::remote_write::{
+    Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request,
+};
 use tests::sink::start_mock_server;
 
 const INTERVAL_MS: i64 = 5000;
@@ -31,7 +33,8 @@ fn fetch_json_as_tenant(node: &Node, tenant: &str, path: &str) -> Result<Value> 
 }
 
 fn run_instant_query_as_tenant(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
-    let response = fetch_json_as_tenant(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
+    let response =
+        fetch_json_as_tenant(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
     response["data"]["result"].as_array().cloned().context("a result")
 }
 
@@ -59,7 +62,11 @@ fn shift_remote_write_sample_timestamps(message: &mut [u8], depth: usize, shift:
         offset += length;
         if wire_type == 2 {
             if matches!((depth, field), (0, 1) | (1, 2)) {
-                shift_remote_write_sample_timestamps(&mut message[offset..offset + number as usize], depth + 1, shift);
+                shift_remote_write_sample_timestamps(
+                    &mut message[offset..offset + number as usize],
+                    depth + 1,
+                    shift,
+                );
             }
             offset += number as usize;
         }
@@ -173,7 +180,8 @@ fn wait_for_ha_pair_status(
     loop {
         let node = cluster.running_node(cluster.running_node_indexes()[0])?;
         let status = |fault: Fault| {
-            Ok(fetch_json_as_tenant(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
+            Ok(fetch_json_as_tenant(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0]
+                .clone())
         };
         let pairs = Fault::ALL.map(status).into_iter().collect::<Result<Vec<_>>>()?;
         if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| condition(*fault, pair)) {
@@ -258,7 +266,8 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
     wait_until_both_replicas_write(&cluster)?;
 
     for fault in Fault::ALL {
-        let series = run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
+        let series =
+            run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
         assert_eq!(series.len(), 1, "{fault:?}: {series:?}");
         assert_eq!(
             series[0]["metric"].as_object().context("labels")?.len(),
@@ -282,8 +291,11 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
             too_close <= 2 * usize::from(matches!(fault, Fault::Pause)),
             "{fault:?}: duplicates: {intervals:?}"
         );
-        let resets =
-            run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "resets(orders_total[1h])")?;
+        let resets = run_instant_query_as_tenant(
+            cluster.running_node(0)?,
+            fault.tenant_name(),
+            "resets(orders_total[1h])",
+        )?;
         assert_eq!(resets[0]["value"][1], "0", "{fault:?}: {samples:?}");
     }
     assert_eq!(cluster.logged_panics(), [""; 0]);
@@ -309,7 +321,11 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
                 Series::from_labels(&plain).with_float(now + offset, 1.0),
                 Series::from_labels(&labels).with_float(now + offset, 1.0),
             ];
-            let body = if version == Version::V1 { encode_remote_write_v1(&series) } else { encode_remote_write_v2(&series) };
+            let body = if version == Version::V1 {
+                encode_remote_write_v1(&series)
+            } else {
+                encode_remote_write_v2(&series)
+            };
             let response = send_write_request(&mut node.client(), version, Some("team"), &body)?;
             assert_eq!(response.status, 204, "{}", response.text);
             assert_eq!(response.written, (version == Version::V2).then_some([2, 0, 0]));

@@ -56,7 +56,8 @@ impl Corruption {
     }
 
     fn corrupt_data_dir(self, data: &Path) -> Result<()> {
-        let table = || list_files_largest_first(&data.join("db"), ".sst")?.into_iter().next().context("a table");
+        let table =
+            || list_files_largest_first(&data.join("db"), ".sst")?.into_iter().next().context("a table");
         match self {
             Self::WalEntry => {
                 let mut segments = list_files_largest_first(&data.join("log"), ".log")?;
@@ -126,7 +127,8 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
         write_samples_until_acknowledged(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
-        let (mut victim, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&join), FLAGS)?;
+        let (mut victim, _) =
+            three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&join), FLAGS)?;
         if matches!(corruption, Corruption::Table) {
             // The first read detects the corruption. The process then restarts and listens on
             // another port.

@@ -41,7 +41,10 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
         disk.cut_power(node.pid())?;
         drop(node);
         disk.remount()?;
-        ensure!(data_dir_has_format_version_3(&data)? && !day_file_names(&data).is_empty(), "after cut {cut}");
+        ensure!(
+            data_dir_has_format_version_3(&data)? && !day_file_names(&data).is_empty(),
+            "after cut {cut}"
+        );
     }
 
     let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
@@ -53,7 +56,10 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
     let snapshot: serde_json::Value =
         serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
     let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
-    ensure!(data_dir_has_format_version_3(&snapshot_dir)? && day_file_names(&snapshot_dir) == day_file_names(&data));
+    ensure!(
+        data_dir_has_format_version_3(&snapshot_dir)?
+            && day_file_names(&snapshot_dir) == day_file_names(&data)
+    );
     history.verify_query_results_unchanged(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
 }
 
@@ -97,7 +103,8 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
+    let mut node =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
     node.wait_until_ready()?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
@@ -147,7 +154,8 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
-        Ok((scrape_node_metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0)
+            .then_some(()))
     };
     node.poll_until_some(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
 }

@@ -231,8 +231,10 @@ fn non_streaming_remote_read_import_handles_external_labels_and_small_request_li
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
     history::remote_write_historical_samples(&prometheus.address, start, "plain", 0..120)?;
-    let url =
-        start_non_streaming_remote_read_server(vec![support::fetch_remote_read_response(&prometheus.address, None)?])?;
+    let url = start_non_streaming_remote_read_server(vec![support::fetch_remote_read_response(
+        &prometheus.address,
+        None,
+    )?])?;
     let expected = read_all_samples(&prometheus.address, None)?.into_iter();
     let expected = expected
         .map(|(labels, samples)| (labels.without_label("replica").with_label("cluster", "eu"), samples))

@@ -72,7 +72,11 @@ fn reload_config(address: &str, file: &Path, config: &str) -> Result<()> {
     Ok(())
 }
 
-fn poll_until_json_response_matches(address: &str, path: &str, predicate: impl Fn(&Value) -> bool) -> Result<()> {
+fn poll_until_json_response_matches(
+    address: &str,
+    path: &str,
+    predicate: impl Fn(&Value) -> bool,
+) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let response =
@@ -89,9 +93,11 @@ fn poll_until_json_response_matches(address: &str, path: &str, predicate: impl F
 /// `None`.
 fn wait_for_query_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
     let time = ms.map(|ms| format!("&time={}", format_rfc3339(ms))).unwrap_or_default();
-    poll_until_json_response_matches(address, &format!("/api/v1/query?query={}{time}", percent_encode(condition)), |data| {
-        data["result"][0].is_object()
-    })
+    poll_until_json_response_matches(
+        address,
+        &format!("/api/v1/query?query={}{time}", percent_encode(condition)),
+        |data| data["result"][0].is_object(),
+    )
 }
 
 /// Starts a Prometheus that has scraped `target` for some hours.
@@ -217,7 +223,9 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         })
     };
     reload_pair(&job)?;
-    poll_until_json_response_matches(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
+    poll_until_json_response_matches(isobar, "/api/v1/status/ha", |data| {
+        data["pairs"][0]["replicas"][1].is_object()
+    })?;
     let all_series_present = r#"count({job="shop", __name__=~"orders_total|db_.*"}) == 4 and sum(db_lag_seconds) == 901 and count(db_size_bytes{cluster="main"})"#;
     wait_for_query_result(isobar, all_series_present, None)?;
 
@@ -256,7 +264,9 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         format!("amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n");
     let (succeeded, output) = guide.run_shell_commands(&(silence + &silences))?;
     assert!(succeeded, "{output}");
-    poll_until_json_response_matches(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
+    poll_until_json_response_matches(isobar, "/api/v2/alerts", |alerts| {
+        alerts[0]["status"]["state"] == "suppressed"
+    })?;
 
     // Step 6 of the migration guide: move the scrape targets to Isobar.
     let [labels, remote_read] = guide.code_blocks_of_step(6)?;

@@ -142,7 +142,8 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         let clock = SystemClock::new();
         nodes[1].poll_until_some(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
             let status = fetch_status(node)?;
-            let is_repaired = status["underReplicatedShards"] == 0 && count_replicas_on_node(&status, "b") == Some(0);
+            let is_repaired =
+                status["underReplicatedShards"] == 0 && count_replicas_on_node(&status, "b") == Some(0);
             Ok(is_repaired.then_some(()))
         })?;
         Ok(clock.monotonic_time())
@@ -162,7 +163,8 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         .iter()
         .find(|member| member["answers"] == true);
     let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
-    let (mut rejoined, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(peer), FLAGS)?;
+    let (mut rejoined, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(peer), FLAGS)?;
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;

@@ -606,7 +606,10 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
     // End the samples 30 s ago, because a chart ends at the last step of its range query, which may
     // be before now.
     let series = build_web_ui_test_series(SystemClock::new().now_ms() - 30_000);
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status
+            == 204
+    );
     node.poll_until_some(Duration::from_secs(30), "both targets were scraped", |node| {
         Ok((node.query_value("count(up)", None)? == Some(2.0)
             && node.query_value("sum(up)", None)? == Some(1.0))

@@ -90,7 +90,10 @@ fn parse_quoted_number(value: &Value) -> Result<f64> {
 }
 
 /// Inserts the components of one float or histogram point into `points`.
-fn insert_query_result_point_components(points: &mut BTreeMap<(i64, String), f64>, pair: &Value) -> Result<()> {
+fn insert_query_result_point_components(
+    points: &mut BTreeMap<(i64, String), f64>,
+    pair: &Value,
+) -> Result<()> {
     let timestamp = (pair[0].as_f64().context("a timestamp")? * 1000.0).round() as i64;
     let Value::Object(histogram) = &pair[1] else {
         points.insert((timestamp, "value".into()), parse_quoted_number(&pair[1])?);
@@ -110,7 +113,11 @@ fn insert_query_result_point_components(points: &mut BTreeMap<(i64, String), f64
     Ok(())
 }
 
-fn post_promql_query_and_parse_response(client: &mut Client, path: &str, form: &str) -> Result<QueryResponse> {
+fn post_promql_query_and_parse_response(
+    client: &mut Client,
+    path: &str,
+    form: &str,
+) -> Result<QueryResponse> {
     let (_, body) = client.fetch_status_and_body("POST", path, &[FORM_HEADER], form.as_bytes())?;
     let response: Value = serde_json::from_slice(&body)
         .with_context(|| format!("{form}: {}", String::from_utf8_lossy(&body)))?;
@@ -129,14 +136,18 @@ fn post_promql_query_and_parse_response(client: &mut Client, path: &str, form: &
     let text = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
     let error = (response["status"] != "success").then(|| (text("errorType"), text("error")));
     match response["data"]["resultType"].as_str() {
-        Some("scalar") => {
-            insert_query_result_point_components(points.entry(String::new()).or_default(), &response["data"]["result"])?
-        }
+        Some("scalar") => insert_query_result_point_components(
+            points.entry(String::new()).or_default(),
+            &response["data"]["result"],
+        )?,
         _ => {
             for series in response["data"]["result"].as_array().into_iter().flatten() {
                 let series_points = points.entry(series["metric"].to_string()).or_default();
                 for key in ["value", "histogram"] {
-                    series.get(key).map(|pair| insert_query_result_point_components(series_points, pair)).transpose()?;
+                    series
+                        .get(key)
+                        .map(|pair| insert_query_result_point_components(series_points, pair))
+                        .transpose()?;
                 }
                 for key in ["values", "histograms"] {
                     series[key]
@@ -277,8 +288,9 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         )?;
 
         let mut random = Random::new(seed);
-        let requests =
-            split_series_into_ordered_write_requests(memory_source_to_remote_write_series(&random_series(&mut random))?)?;
+        let requests = split_series_into_ordered_write_requests(memory_source_to_remote_write_series(
+            &random_series(&mut random),
+        )?)?;
         let mut ours = node.client();
         let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
@@ -317,7 +329,8 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             let their_response = post_promql_query_and_parse_response(&mut theirs, path, &form)?;
             failed += usize::from(our_response.error.is_some());
             empty += usize::from(our_response.error.is_none() && our_response.points.is_empty());
-            if let Some(difference) = first_difference_between_query_responses(&our_response, &their_response) {
+            if let Some(difference) = first_difference_between_query_responses(&our_response, &their_response)
+            {
                 match reason_for_known_difference_from_prometheus(&text, &difference) {
                     Some(reason) => *explained.entry(reason).or_default() += 1,
                     None => different.push(format!("{text}   (seed {seed}, {times})\n    {difference}")),

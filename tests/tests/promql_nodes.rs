@@ -11,7 +11,9 @@ use model::seam::fake::MemorySource;
 use serde_json::Value;
 use tests::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request};
+use tests::remote_write::{
+    Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,
+};
 
 const FLAGS: &[&str] = &[
     "--tenancy.enabled",
@@ -28,10 +30,19 @@ fn read_number_from_env_var(name: &str, default: u64) -> u64 {
 }
 
 /// Writes all series of `source` in chunks, rotating over `clients`.
-fn write_series_to_nodes_round_robin(clients: &mut [Client], tenant: &str, source: &MemorySource) -> Result<()> {
+fn write_series_to_nodes_round_robin(
+    clients: &mut [Client],
+    tenant: &str,
+    source: &MemorySource,
+) -> Result<()> {
     for (index, chunk) in memory_source_to_remote_write_series(source)?.chunks(20).enumerate() {
         let node = index % clients.len();
-        let response = send_write_request(&mut clients[node], Version::V2, Some(tenant), &encode_remote_write_v2(chunk))?;
+        let response = send_write_request(
+            &mut clients[node],
+            Version::V2,
+            Some(tenant),
+            &encode_remote_write_v2(chunk),
+        )?;
         ensure!(response.status == 204, "{}: {}", response.status, response.text);
     }
     Ok(())
@@ -96,8 +107,10 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
             let form = format!("query={}&{times}", percent_encode(&text));
 
             let node = index as usize % clients.len();
-            let expected = send_promql_query_request(&mut single_client[0], &tenant, use_start_timestamps, &form, path)?;
-            let found = send_promql_query_request(&mut clients[node], &tenant, use_start_timestamps, &form, path)?;
+            let expected =
+                send_promql_query_request(&mut single_client[0], &tenant, use_start_timestamps, &form, path)?;
+            let found =
+                send_promql_query_request(&mut clients[node], &tenant, use_start_timestamps, &form, path)?;
             let response: Value = serde_json::from_slice(&expected.1).context("JSON")?;
             failed += usize::from(expected.0 != 200);
             empty += usize::from(response["data"]["result"].as_array().is_some_and(Vec::is_empty));

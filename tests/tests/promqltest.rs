@@ -118,7 +118,9 @@ fn assert_promql_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32
 #[test]
 fn isobar_promql_scripts_pass_in_memory() {
     for mode in MODES {
-        assert_promql_test_scripts_pass(&isobar_promql_test_scripts_dir(), |text| promqltest::run_promql_test_script_in_memory(text, mode));
+        assert_promql_test_scripts_pass(&isobar_promql_test_scripts_dir(), |text| {
+            promqltest::run_promql_test_script_in_memory(text, mode)
+        });
     }
 }
 
@@ -131,7 +133,9 @@ fn isobar_promql_scripts_pass_over_http() {
 fn upstream_promql_scripts_pass_in_memory() {
     if let Some(dir) = upstream_promql_test_scripts_dir() {
         for mode in MODES {
-            assert_promql_test_scripts_pass(&dir, |text| promqltest::run_promql_test_script_in_memory(text, mode));
+            assert_promql_test_scripts_pass(&dir, |text| {
+                promqltest::run_promql_test_script_in_memory(text, mode)
+            });
         }
     }
 }

@@ -140,7 +140,8 @@ fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> R
         (node.client(), series_scraped_by_ha_replica(end, 7_000, Some("eu"))),
         (node.client(), series_scraped_by_ha_replica(end, 3_000, Some("us"))),
     ] {
-        let response = send_write_request(&mut client, Version::V2, Some("pair"), &encode_remote_write_v2(&series))?;
+        let response =
+            send_write_request(&mut client, Version::V2, Some("pair"), &encode_remote_write_v2(&series))?;
         ensure!(response.status == 204, "{response:?}");
     }
 

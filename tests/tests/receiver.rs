@@ -8,7 +8,9 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use tests::node::Node;
-use tests::remote_write::{ProtoWriter, Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request};
+use tests::remote_write::{
+    ProtoWriter, Series, Version, encode_remote_write_v1, encode_remote_write_v2, send_write_request,
+};
 
 /// A test case: its name, the series sent, and the numbers of samples, histograms and exemplars
 /// stored. Unless everything is stored, the status is 400.
@@ -326,9 +328,13 @@ fn each_remote_write_request_gets_the_right_status_and_written_counts() -> Resul
     let timestamp = SystemClock::new().now_ms() - 10_000;
 
     let mut cases = Vec::new();
-    for add_cases in
-        [add_float_remote_write_test_cases, add_histogram_remote_write_test_cases, add_exemplar_remote_write_test_cases, add_metadata_remote_write_test_cases, add_timestamp_remote_write_test_cases]
-    {
+    for add_cases in [
+        add_float_remote_write_test_cases,
+        add_histogram_remote_write_test_cases,
+        add_exemplar_remote_write_test_cases,
+        add_metadata_remote_write_test_cases,
+        add_timestamp_remote_write_test_cases,
+    ] {
         add_cases(timestamp, &mut cases);
     }
 
@@ -342,7 +348,8 @@ fn each_remote_write_request_gets_the_right_status_and_written_counts() -> Resul
         let expected_status = if is_fully_stored { 204 } else { 400 };
         // Send each request twice: a repeated request must get the same response.
         for _ in 0..2 {
-            let response = send_write_request(&mut client, Version::V2, None, &encode_remote_write_v2(series))?;
+            let response =
+                send_write_request(&mut client, Version::V2, None, &encode_remote_write_v2(series))?;
             if response.status != expected_status || response.written != Some(*stored) {
                 mismatches.push(format!("{name}: {expected_status} {stored:?} expected: {response:?}"));
             }

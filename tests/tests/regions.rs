@@ -194,10 +194,14 @@ fn ensure_frontend_results_match_reference(reference: &Node, frontend: &Node, no
     let path =
         |expression: &str| format!("/api/v1/query?query={}&time={}", percent_encode(expression), now / 1_000);
     for expression in EXPRESSIONS {
-        let stored =
-            normalize_query_result_for_comparison(&reference.get_api_data(&path(&expression.replace("REGION", "region")))?)?;
+        let stored = normalize_query_result_for_comparison(
+            &reference.get_api_data(&path(&expression.replace("REGION", "region")))?,
+        )?;
         let data = frontend.get_api_data(&path(&expression.replace("REGION", "__region__")))?;
-        ensure!(stored == normalize_query_result_for_comparison(&data)?, "{expression}: {stored:#?}\n!=\n{data:#}");
+        ensure!(
+            stored == normalize_query_result_for_comparison(&data)?,
+            "{expression}: {stored:#?}\n!=\n{data:#}"
+        );
         let expect_empty = expression.contains("nowhere");
         ensure!(
             stored.is_empty() == expect_empty,

@@ -18,7 +18,8 @@ use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::peer::{ChildGuard, debian_prometheus_server_path};
 use tests::remote_write::{
-    ProtoWriter, Series, Version, WriteResponse, encode_remote_write_v1, encode_remote_write_v2, send_write_request,
+    ProtoWriter, Series, Version, WriteResponse, encode_remote_write_v1, encode_remote_write_v2,
+    send_write_request,
 };
 
 /// The maximum growth of resident memory that the bad requests may leave behind.
@@ -153,7 +154,11 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
         let (dir, node) = start_node()?;
         let base = node_time_ms(&node)?;
         let series = example_series_of_every_sample_type(base);
-        let body = if version == Version::V2 { encode_remote_write_v2(&series) } else { encode_remote_write_v1(&series) };
+        let body = if version == Version::V2 {
+            encode_remote_write_v2(&series)
+        } else {
+            encode_remote_write_v1(&series)
+        };
 
         for _ in 0..2 {
             // Send the request twice. The second time it has only duplicate samples, and must
@@ -179,10 +184,17 @@ fn every_kind_of_sample_survives_a_kill() -> Result<()> {
         conflicting.histograms[0].1 = example_gauge_histogram().into();
         conflicting.histograms.push((
             base + 1_000,
-            histogram_with_five_more_observations(&histogram_with_five_more_observations(&example_exponential_histogram())).into(),
+            histogram_with_five_more_observations(&histogram_with_five_more_observations(
+                &example_exponential_histogram(),
+            ))
+            .into(),
             0,
         ));
-        let body = if version == Version::V2 { encode_remote_write_v2(&[conflicting]) } else { encode_remote_write_v1(&[conflicting]) };
+        let body = if version == Version::V2 {
+            encode_remote_write_v2(&[conflicting])
+        } else {
+            encode_remote_write_v1(&[conflicting])
+        };
         let response = send_write_request(&mut node.client(), version, None, &body)?;
         ensure!(response.status == 400 && response.text.contains("1 duplicate_timestamp"), "{response:?}");
         ensure!(response.written.is_none_or(|written| written == [0, 2, 0]), "{response:?}");
@@ -459,7 +471,10 @@ fn invalid_remote_write_request_cases(now: i64) -> Vec<Case> {
         ..case(
             "empty series",
             v2,
-            encode_remote_write_v2(&[series_with_test_case_label("empty series", "good").with_float(now, 1.0), empty]),
+            encode_remote_write_v2(&[
+                series_with_test_case_label("empty series", "good").with_float(now, 1.0),
+                empty,
+            ]),
             400,
             "must contain at least one sample or histogram",
         )
@@ -565,7 +580,11 @@ fn invalid_remote_write_requests_do_not_affect_other_requests() -> Result<()> {
 
     for version in [Version::V1, Version::V2] {
         let series = valid_series_with_edge_case_values_and_labels(now);
-        let body = if version == Version::V2 { encode_remote_write_v2(&series) } else { encode_remote_write_v1(&series) };
+        let body = if version == Version::V2 {
+            encode_remote_write_v2(&series)
+        } else {
+            encode_remote_write_v1(&series)
+        };
         let response = send_write_request(&mut client, version, None, &body)?;
         ensure!(response.status == 204, "{response:?}");
     }
@@ -716,8 +735,13 @@ fn remote_write_rejects_unsupported_content_types_and_encodings() -> Result<()> 
 }
 
 /// Sends `series`, retrying on 503 as senders do.
-fn send_remote_write_retrying_on_503(node: &Node, version: Version, series: &[Series]) -> Result<WriteResponse> {
-    let body = if version == Version::V2 { encode_remote_write_v2(series) } else { encode_remote_write_v1(series) };
+fn send_remote_write_retrying_on_503(
+    node: &Node,
+    version: Version,
+    series: &[Series],
+) -> Result<WriteResponse> {
+    let body =
+        if version == Version::V2 { encode_remote_write_v2(series) } else { encode_remote_write_v1(series) };
     for _ in 0..20 {
         let response = send_write_request(&mut node.client(), version, None, &body)?;
         if response.status != 503 {
@@ -738,7 +762,8 @@ fn a_backfill_larger_than_the_out_of_order_buffer_is_fully_stored() -> Result<()
 
     let past =
         |n| (0..10_000).fold(pod(n), |series, k| series.with_float(now - (10_000 - k) * 1_000, k as f64));
-    let response = send_remote_write_retrying_on_503(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
+    let response =
+        send_remote_write_retrying_on_503(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
     ensure!(response.status == 204, "{response:?}");
     ensure!(node.query_value("sum(count_over_time(past[1d]))", Some(now as f64 / 1e3))? == Some(1_300_130.0));
     ensure!(
@@ -793,7 +818,8 @@ fn large_requests_out_of_order_window_and_status_apis_work_across_nodes() -> Res
         [("out_of_order_time_window: 0s", 400), ("out_of_order_time_window: 10s", 400), ("", 204)]
     {
         configure(&cluster, tsdb)?;
-        let response = send_remote_write_retrying_on_503(cluster.running_node(1)?, Version::V1, &out_of_order)?;
+        let response =
+            send_remote_write_retrying_on_503(cluster.running_node(1)?, Version::V1, &out_of_order)?;
         ensure!(response.status == status, "{tsdb}: {response:?}");
     }
 

@@ -70,7 +70,10 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     let options = clocks.launch_options(0);
     let node = start_ready_node(&data, &FLAGS, &options)?;
     let base = now_ms();
-    ensure!(write_incompressible_samples(&node, 1, &Vec::from_iter((0..14).map(|day| base - day * DAY)))?.status == 204);
+    ensure!(
+        write_incompressible_samples(&node, 1, &Vec::from_iter((0..14).map(|day| base - day * DAY)))?.status
+            == 204
+    );
     ensure!(node.stop()?.0.success());
 
     // The node starts with its clock 40 days ahead, and stores a sample with that time.
@@ -80,11 +83,17 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     flush_to_disk(&node)?;
     let log_line = node.wait_for_log("the clocks are")?;
     ensure!(log_line.contains("days of samples"), "{log_line}");
-    ensure!(write_incompressible_samples(&node, 1, &[base + 1])?.status == 204, "rejected while the clock is ahead");
+    ensure!(
+        write_incompressible_samples(&node, 1, &[base + 1])?.status == 204,
+        "rejected while the clock is ahead"
+    );
     ensure!(count_samples_in_last_days(&node, 20)? == Some(15.0));
 
     clocks.set_clock(0, "+0")?;
-    ensure!(write_incompressible_samples(&node, 1, &[base + 2])?.status == 204, "rejected after the clock was corrected");
+    ensure!(
+        write_incompressible_samples(&node, 1, &[base + 2])?.status == 204,
+        "rejected after the clock was corrected"
+    );
     node.wait_for_log("no deletion is pending any more")?;
     ensure!(count_samples_in_last_days(&node, 20)? == Some(16.0));
     let old = write_incompressible_samples(&node, 1, &[base - 16 * DAY])?;
@@ -104,7 +113,9 @@ fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed(
     let base = now_ms();
     let node = Node::start(&data, &[&FLAGS[..], &["--storage.tsdb.retention.time=1y"]].concat())?;
     ensure!(
-        write_incompressible_samples(&node, 1, &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY)))?.status == 204
+        write_incompressible_samples(&node, 1, &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY)))?
+            .status
+            == 204
     );
     ensure!(node.stop()?.0.success());
 
@@ -189,7 +200,12 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
 
     let base = now_ms();
     ensure!(
-        write_incompressible_samples(&nodes[0], 6, &Vec::from_iter((0..10).map(|tens| base - tens * 10 * DAY)))?.status
+        write_incompressible_samples(
+            &nodes[0],
+            6,
+            &Vec::from_iter((0..10).map(|tens| base - tens * 10 * DAY))
+        )?
+        .status
             == 204
     );
     for _ in 0..30 {
@@ -198,7 +214,10 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     // Poll the status, because the other nodes learn a replica's log position only when they query
     // it.
     nodes[0].poll_until_some(TIMEOUT, "no follower lags", |node| {
-        Ok(replica_lags_from_cluster_status(&fetch_status(node)?, "follower").iter().all(|(lag, _)| *lag == 0).then_some(()))
+        Ok(replica_lags_from_cluster_status(&fetch_status(node)?, "follower")
+            .iter()
+            .all(|(lag, _)| *lag == 0)
+            .then_some(()))
     })?;
 
     nodes.pop().map_or(Ok(()), Node::kill)?;

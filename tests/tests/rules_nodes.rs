@@ -32,7 +32,11 @@ fn build_rule_file_yaml() -> String {
     format!("groups:\n{}", groups.collect::<String>())
 }
 
-fn write_rules_and_alerting_config(dir: &Path, alertmanager: &str, dropped_alertmanager: &str) -> Result<String> {
+fn write_rules_and_alerting_config(
+    dir: &Path,
+    alertmanager: &str,
+    dropped_alertmanager: &str,
+) -> Result<String> {
     std::fs::write(dir.join("rules.yml"), build_rule_file_yaml())?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}

@@ -253,7 +253,8 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     )?;
 
     // A fourth node joins.
-    let (mut fourth, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "d", Some(&peer), &[&config])?;
+    let (mut fourth, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "d", Some(&peer), &[&config])?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
@@ -309,8 +310,12 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let config = write_shared_scrape_config(dir.path(), &stubs)?;
     let (mut stores, peer) = three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
     let start_scraper = |name: &str| -> Result<Node> {
-        let (mut node, _) =
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
+        let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&peer),
+            &["--role=scrape", &config],
+        )?;
         node.wait_until_ready()?;
         Ok(node)
     };
@@ -399,7 +404,9 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     let first_pids = discovering_pids(0);
     ensure!(first_pids.len() == 1, "{first_pids:?} have queried the API server");
     for node in &mut nodes {
-        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| fetch_scrape_target_counts_per_node(node, PODS))?;
+        node.poll_until_some(TIMEOUT, "every node shows all targets", |node| {
+            fetch_scrape_target_counts_per_node(node, PODS)
+        })?;
         let targets = node.get_api_data("/api/v1/targets")?;
         ensure!(targets["droppedTargetCounts"]["pods"] == 1, "{}", targets["droppedTargetCounts"]);
         ensure!(targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x");

@@ -46,7 +46,13 @@ fn write_request_counters(
         }
         ensure!(
             sums[index] == 0.0
-                || send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[series]))?.status
+                || send_write_request(
+                    &mut node.client(),
+                    Version::V2,
+                    None,
+                    &encode_remote_write_v2(&[series])
+                )?
+                .status
                     == 204
         );
     }
@@ -58,7 +64,12 @@ fn start_single_node_region(dir: &Path, region: &str) -> Result<Node> {
     Node::start(&dir.join(region), &["--config.file=prometheus.yml", &format!("--region={region}")])
 }
 
-fn write_slo_config_and_reload_node(node: &Node, dir: &Path, isobar_section: &str, slos: &Value) -> Result<()> {
+fn write_slo_config_and_reload_node(
+    node: &Node,
+    dir: &Path,
+    isobar_section: &str,
+    slos: &Value,
+) -> Result<()> {
     std::fs::write(dir.join("slos.yml"), slos.to_string())?;
     std::fs::write(
         dir.join("prometheus.yml"),
@@ -163,7 +174,10 @@ fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retenti
     let write_old = |node: &Node, labels: &[(&str, &str)]| {
         let series =
             Series::from_labels(labels).with_float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
-        anyhow::Ok(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[series]))?.status)
+        anyhow::Ok(
+            send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[series]))?
+                .status,
+        )
     };
     node.poll_until_some(TIMEOUT, "only the series of SLOs are kept for a month", |node| {
         let slo_status = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
@@ -210,11 +224,15 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
             series.with_float(now - (SCRAPES_PER_HOUR - step) * 30_000, (1_000 + step * per_scrape) as f64)
         })
     });
-    ensure!(send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status == 204);
+    ensure!(
+        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status
+            == 204
+    );
 
     for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
-        let body =
-            node.poll_until_some(TIMEOUT, path, |_| Ok(receivers.find_notification_body(path, |_| true)))?.to_string();
+        let body = node
+            .poll_until_some(TIMEOUT, path, |_| Ok(receivers.find_notification_body(path, |_| true)))?
+            .to_string();
         for text in
             [severity, "burn rate 400.0", "http://isobar.example/slos?slo=sloth_id%3Dshop-availability"]
         {
@@ -236,7 +254,12 @@ fn slo_alert_is_a_page_for_fast_burn_a_ticket_for_slow_burn_and_absent_for_a_sho
             if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] }
         })?;
     }
-    write_slo_config_and_reload_node(&node, dir.path(), "slo_files: [slos.yml]", &build_slo_file_for_jobs(&["fast", "slow", "blip"]))?;
+    write_slo_config_and_reload_node(
+        &node,
+        dir.path(),
+        "slo_files: [slos.yml]",
+        &build_slo_file_for_jobs(&["fast", "slow", "blip"]),
+    )?;
 
     node.poll_until_some(TIMEOUT, "all rules are evaluated", |node| {
         let healthy =
@@ -271,7 +294,10 @@ fn a_global_slo_counts_all_regions_and_a_local_slo_only_its_own() -> Result<()> 
     let eu_totals = write_request_counters(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
     let us_totals = write_request_counters(&us, "a", 3, earlier([1_000.0, 4.0]))?;
 
-    std::fs::write(dir.path().join("local.yml"), build_slo_file_for_jobs(&["a"]).to_string().replace("shop", "local"))?;
+    std::fs::write(
+        dir.path().join("local.yml"),
+        build_slo_file_for_jobs(&["a"]).to_string().replace("shop", "local"),
+    )?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| json!({"name": name, "endpoints": [format!("http://{}", node.address)]}));
     let isobar_section =

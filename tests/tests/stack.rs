@@ -102,7 +102,9 @@ fn cause_write_and_query_errors(node: &Node) -> Result<()> {
     let timestamp = now as i64;
     let mut client = node.client();
     for (value, status) in [(1.0, 204), (2.0, 400)] {
-        let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)]);
+        let body = encode_remote_write_v1(&[
+            Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)
+        ]);
         let response = send_write_request(&mut client, Version::V1, None, &body)?;
         ensure!(response.status == status, "{}: {}", response.status, response.text);
     }
@@ -269,7 +271,9 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     // Prepare the mounts, arguments and hosts file that a container engine adds to the image.
     let pod = temp_dir.path().join("pod");
     let files = pod.join("files");
-    for (from, to) in compose_service_volume_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR) {
+    for (from, to) in
+        compose_service_volume_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR)
+    {
         let target = files.join(to.trim_start_matches('/'));
         std::fs::create_dir_all(&target)?;
         run_command(Command::new("cp").arg("-r").arg(dir.join(from).join(".")).arg(target))?;

@@ -230,8 +230,13 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
     for (user, tenant, mark, expected) in
         [(ROOT, "red", CANARY, 204), (ALICE, "blue", "own_blue", 204), (ALICE, "red", "never", 403)]
     {
-        let (status, text) =
-            request(user, tenant, "POST", "/api/v1/write", &build_remote_write_body_with_canary_string(mark, now, 1.0))?;
+        let (status, text) = request(
+            user,
+            tenant,
+            "POST",
+            "/api/v1/write",
+            &build_remote_write_body_with_canary_string(mark, now, 1.0),
+        )?;
         ensure!(status == expected, "{tenant}: {status} {text}");
     }
 

@@ -122,7 +122,12 @@ impl Bench {
     fn measure_aggregation_savings(&mut self, shape: &WorkloadShape) -> Result<()> {
         let server = self.start_node("savings", Some("interval: 1s, settle: 15s, delay: 1s"))?;
         let start_ms = now_ms()?;
-        send_samples_in_real_time(&WorkloadShape { series: 10_000, interval_ms: 250, start_ms, ..shape.clone() })?;
+        send_samples_in_real_time(&WorkloadShape {
+            series: 10_000,
+            interval_ms: 250,
+            start_ms,
+            ..shape.clone()
+        })?;
         let range = format!("start={}&end={}&step=1", start_ms / 1000, now_ms()? / 1000);
 
         server.stop()?;

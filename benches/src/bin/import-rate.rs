@@ -106,7 +106,8 @@ fn main() -> Result<()> {
         for (method, has_live) in
             [("remote write", false), ("import", false), ("remote write", true), ("import", true)]
         {
-            let node = start_server_process(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
+            let node =
+                start_server_process(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
             if has_live {
                 send_write_requests(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
             }

@@ -202,7 +202,9 @@ async fn main() -> Result<()> {
         loop {
             match listener.accept().await {
                 // Detach the connection's task, which ends when the scraper disconnects.
-                Ok((stream, _)) => drop(tokio::spawn(serve_scrapes_on_connection(stream, Arc::clone(&recorded)))),
+                Ok((stream, _)) => {
+                    drop(tokio::spawn(serve_scrapes_on_connection(stream, Arc::clone(&recorded))))
+                }
                 // Accepting can fail temporarily, for example with too many open files. Existing
                 // connections keep working, so log the error and retry.
                 Err(error) => {

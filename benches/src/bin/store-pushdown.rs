@@ -32,7 +32,11 @@ fn fetch_federation_transferred_bytes(client: &mut Client) -> Result<u64> {
 /// Runs a query `runs` times. Returns the maximum bytes transferred in one run, the median latency
 /// in ms, and the values by series and timestamp.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-fn measure_query_traffic_and_latency(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
+fn measure_query_traffic_and_latency(
+    frontend: &Server,
+    path: &str,
+    runs: usize,
+) -> Result<(u64, f64, BTreeMap<String, f64>)> {
     let mut client = Client::new(&frontend.address);
     let mut bytes = 0;
     let mut latencies = Vec::new();

@@ -161,7 +161,9 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_dot_atom(&mut self) -> ParseResult<&'a str> {
-        Some(self.take_while(is_rfc5322_atom_char)).filter(|atom| is_rfc5322_dot_atom(atom)).ok_or("invalid string")
+        Some(self.take_while(is_rfc5322_atom_char))
+            .filter(|atom| is_rfc5322_dot_atom(atom))
+            .ok_or("invalid string")
     }
 
     fn parse_quoted_string(&mut self) -> ParseResult<String> {

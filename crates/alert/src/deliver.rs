@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{HttpConfigYaml, Integration, Service};
 use crate::notify::{
-    Message, Request, RetryDecision, ServiceResponse, accepted_notification_message_id, build_notification_message, classify_notification_response,
+    Message, Request, RetryDecision, ServiceResponse, accepted_notification_message_id,
+    build_notification_message, classify_notification_response,
 };
 use crate::redact::Redactor;
 use crate::smtp_delivery;
@@ -235,7 +236,8 @@ impl DeliveryContext {
             }
             data.route_labels = &route_labels;
 
-            let message = build_notification_message(&integration, &data, &notification.key.group, &templates)?;
+            let message =
+                build_notification_message(&integration, &data, &notification.key.group, &templates)?;
             Ok(DeliveryProgress {
                 message,
                 message_id: String::new(),

@@ -259,7 +259,9 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
         shared.encoded_changes.lock().clear();
         shared.unsaved.clear().await;
         shared
-            .with_locked_alerting_state(|shared, core, now| restore_alerting_state_on_lease_acquired(shared, core, records, now))
+            .with_locked_alerting_state(|shared, core, now| {
+                restore_alerting_state_on_lease_acquired(shared, core, records, now)
+            })
             .await;
 
         let lease_lost = CancellationToken::new();

@@ -73,8 +73,8 @@ impl Interval {
     /// Reads an interval from its YAML mapping, and reports errors through `fields`.
     pub(crate) fn from_yaml(mut fields: MappingReader<'_>) -> Self {
         let items = fields.read_list("times");
-        let times =
-            items.map(|items| items.iter().filter_map(|item| read_time_of_day_range(&fields, item)).collect());
+        let times = items
+            .map(|items| items.iter().filter_map(|item| read_time_of_day_range(&fields, item)).collect());
         let mut interval = Self { times, ..Self::default() };
 
         let mut read_ranges = |key: &str,
@@ -123,7 +123,8 @@ fn month_name(number: i64) -> &'static str {
 }
 
 fn parse_integer_like_go_atoi(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote_go_string(text)))
+    text.parse()
+        .map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote_go_string(text)))
 }
 
 fn parse_weekday(text: &str) -> Result<i64, String> {
@@ -139,7 +140,10 @@ fn parse_month(text: &str) -> Result<i64, String> {
     }
 }
 
-fn parse_colon_separated_range(text: &str, parse_bound: fn(&str) -> Result<i64, String>) -> Result<Range, String> {
+fn parse_colon_separated_range(
+    text: &str,
+    parse_bound: fn(&str) -> Result<i64, String>,
+) -> Result<Range, String> {
     let text = text.to_lowercase();
     match text.split(':').collect::<Vec<_>>().as_slice() {
         [single] => parse_bound(single).map(|value| (value, value)),

@@ -165,7 +165,9 @@ impl Alerting {
         }
 
         let report = self
-            .update_and_persist_alerting_state(|shared, core, now| validate_and_add_alerts(shared, core, alerts, now))
+            .update_and_persist_alerting_state(|shared, core, now| {
+                validate_and_add_alerts(shared, core, alerts, now)
+            })
             .await?;
 
         // Resending unchanged alerts writes nothing to storage, so this node would not notice that

@@ -198,7 +198,11 @@ async fn notification_attempt_may_last_the_whole_group_interval() {
 async fn retry_after_header_only_lengthens_the_notification_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
         let busy = ServiceResponse { retry_after: header.into(), ..json_response(503, "") };
-        assert_eq!(fire_alert_and_collect_delivery_outcomes(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
+        assert_eq!(
+            fire_alert_and_collect_delivery_outcomes(WEBHOOK, busy, 0, 10).await.0,
+            count,
+            "{header:?}"
+        );
     }
 }
 

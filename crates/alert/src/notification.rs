@@ -172,7 +172,10 @@ async fn send_to_fallback_receivers(
 }
 
 /// Delivers a notification and updates the notification metrics.
-async fn deliver_notification_and_update_metrics(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
+async fn deliver_notification_and_update_metrics(
+    shared: &DispatcherShared,
+    job: &DeliveryJob<'_>,
+) -> DeliveryOutcome {
     let started = shared.clock.monotonic_time();
     let outcome = shared.delivery.deliver_with_retries(job).await;
 

@@ -126,7 +126,8 @@ impl Route {
             // Global alerts never share a group with local alerts, because other regions do not
             // have the local alerts.
             Some(names) => labels.filter_labels_by_name(|name| {
-                name == SCOPE_LABEL && has_global_rule_scope_label(labels) || names.iter().any(|by| by == name)
+                name == SCOPE_LABEL && has_global_rule_scope_label(labels)
+                    || names.iter().any(|by| by == name)
             }),
         }
     }

@@ -14,8 +14,12 @@ pub(crate) static KV: Kind = Kind {
     underlying: "map[string]string",
     methods: &[
         ("SortedPairs", &[], |kv, _| Ok(sort_label_pairs_alertname_first(kv))),
-        ("Names", &[], |kv, _| Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Name"))),
-        ("Values", &[], |kv, _| Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Value"))),
+        ("Names", &[], |kv, _| {
+            Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Name"))
+        }),
+        ("Values", &[], |kv, _| {
+            Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Value"))
+        }),
         ("Remove", &[Param::Of(&STRINGS)], |kv, args| {
             let mut entries = kv.as_map_entries().cloned().unwrap_or_default();
             for name in args[0].as_list_items().unwrap_or_default() {

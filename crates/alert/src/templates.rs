@@ -25,7 +25,11 @@ const LIMITS: Limits = Limits { steps: 20_000_000, output: 4 << 20 };
 
 /// Checks that `text` is a valid template.
 pub(crate) fn check_template_syntax(text: &str) -> Result<(), TemplateError> {
-    if text.contains("{{") { golang::validate_template_syntax("", text, &TemplateFunctions::default()) } else { Ok(()) }
+    if text.contains("{{") {
+        golang::validate_template_syntax("", text, &TemplateFunctions::default())
+    } else {
+        Ok(())
+    }
 }
 
 /// All templates that notifications may use.
@@ -103,7 +107,10 @@ impl NotificationTemplates {
         payload: &serde_json::Value,
     ) -> Result<String, String> {
         let renderer = self.new_renderer(
-            overlay::override_template_data_with_webhook_payload(&data.to_template_value(Vec::new()), payload),
+            overlay::override_template_data_with_webhook_payload(
+                &data.to_template_value(Vec::new()),
+                payload,
+            ),
             data.now,
         );
         if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
@@ -265,10 +272,10 @@ impl Functions for TemplateFunctions<'_> {
             "since" => Value::Duration(Time::from_ms(self.now_ms).nanos_since(&time(0))),
             "toDate" => Value::Time(Time::parse(text(0), text(1)).unwrap_or(Time::ZERO)),
             "mustToDate" => Value::Time(Time::parse(text(0), text(1))?),
-            "humanizeDuration" => {
-                humanize::humanize_duration(humanize::template_value_to_float(arguments.first().unwrap_or(&Value::Nil))?)
-                    .into()
-            }
+            "humanizeDuration" => humanize::humanize_duration(humanize::template_value_to_float(
+                arguments.first().unwrap_or(&Value::Nil),
+            )?)
+            .into(),
             "toJson" => golang::encode_go_value_as_json(arguments.first().unwrap_or(&Value::Nil))?.into(),
             "base64encode" => URL_SAFE.encode(text(0)).into(),
             "base64decode" => golang::base64_url_decode(text(0))?.into(),
@@ -425,6 +432,9 @@ mod tests {
         )
         .unwrap();
         let rendered = renderer.render_nested_templates(&payload.to_value()).unwrap();
-        assert_eq!(golang::encode_go_value_as_json(&rendered).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
+        assert_eq!(
+            golang::encode_go_value_as_json(&rendered).unwrap(),
+            r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#
+        );
     }
 }

@@ -270,7 +270,9 @@ fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f6
     if histogram.has_custom_buckets() {
         let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
         let bound = |index: i64| usize::try_from(index).ok().and_then(|i| bounds.get(i)).copied();
-        for (index, count) in histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets) {
+        for (index, count) in
+            histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
+        {
             let lower =
                 if index == 0 { f64::NEG_INFINITY } else { bound(index - 1).unwrap_or(f64::INFINITY) };
             let upper = bound(index).unwrap_or(f64::INFINITY);
@@ -286,14 +288,26 @@ fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f6
     let negative: Vec<(i64, f64)> =
         histogram_bucket_indexes_and_counts(&histogram.negative_spans, &histogram.negative_buckets).collect();
     for (index, count) in negative.into_iter().rev() {
-        visit(1, -exponential_bucket_upper_bound(index, schema), -clip(exponential_bucket_upper_bound(index - 1, schema)), count);
+        visit(
+            1,
+            -exponential_bucket_upper_bound(index, schema),
+            -clip(exponential_bucket_upper_bound(index - 1, schema)),
+            count,
+        );
     }
 
     if histogram.zero_count > 0.0 {
         visit(3, -width, width, histogram.zero_count);
     }
-    for (index, count) in histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets) {
-        visit(0, clip(exponential_bucket_upper_bound(index - 1, schema)), exponential_bucket_upper_bound(index, schema), count);
+    for (index, count) in
+        histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
+    {
+        visit(
+            0,
+            clip(exponential_bucket_upper_bound(index - 1, schema)),
+            exponential_bucket_upper_bound(index, schema),
+            count,
+        );
     }
 }
 
@@ -367,7 +381,10 @@ mod tests {
 
     #[test]
     fn strings_times_and_values_are_encoded_as_in_prometheus() {
-        assert_eq!(capture_written_string(|o| push_json_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
+        assert_eq!(
+            capture_written_string(|o| push_json_string(o, "a\"\\\n\u{1}é<b>")),
+            r#""a\"\\\n\u0001é<b>""#
+        );
 
         for (ms, expected) in
             [(0, "0"), (1_500, "1.500"), (-1, "-0.001"), (1_435_781_451_781, "1435781451.781")]

@@ -53,7 +53,9 @@ pub use formats::otlp::{
     DeltaMode as OtlpDeltaMode, PromotedAttributes as OtlpPromote, Settings as OtlpSettings,
     Strategy as OtlpStrategy,
 };
-pub use handlers::alertmanager::forward::{decode_forwarded_alertmanager_response, encode_forwarded_alertmanager_request};
+pub use handlers::alertmanager::forward::{
+    decode_forwarded_alertmanager_response, encode_forwarded_alertmanager_request,
+};
 pub use handlers::ha::encode_ha_pair_statuses_as_json;
 pub use handlers::management::encode_own_metrics;
 pub use metrics::ApiMetrics;

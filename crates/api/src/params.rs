@@ -139,7 +139,8 @@ impl Params {
     pub(crate) fn parse_signed_int(&self, name: &str) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(-1),
-            text => parse_int_like_go_atoi(text).map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
+            text => parse_int_like_go_atoi(text)
+                .map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
         }
     }
 

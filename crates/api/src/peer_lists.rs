@@ -18,7 +18,7 @@ pub trait HaPeers: Send + Sync {
     /// Returns the HA settings of `tenant` on this node.
     fn ha_config(&self, tenant: &TenantId) -> HaConfig;
 
-    /// Returns the output of [`encode_ha_pair_statuses_as_json`](crate::export_ha_pairs) from every node, including this one.
+    /// Returns the output of [`encode_ha_pair_statuses_as_json`](crate::encode_ha_pair_statuses_as_json) from every node, including this one.
     fn collect_ha_pairs_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 

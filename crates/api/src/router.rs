@@ -16,7 +16,8 @@ use http::request::Parts;
 use http::{StatusCode, header};
 
 use crate::endpoints::{
-    Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_query_param, render_openapi,
+    Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_query_param,
+    render_openapi,
 };
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
@@ -739,7 +740,8 @@ fn routes_served_before_ready() -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Empty,
             "Reloads the configuration (--web.enable-lifecycle)",
-            route_post_or_put(management::reload_config).get(management::reject_method_other_than_post_or_put),
+            route_post_or_put(management::reload_config)
+                .get(management::reject_method_other_than_post_or_put),
         )
         .add_route(
             "/-/quit",
@@ -747,7 +749,8 @@ fn routes_served_before_ready() -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
-            route_post_or_put(management::request_shutdown).get(management::reject_method_other_than_post_or_put),
+            route_post_or_put(management::request_shutdown)
+                .get(management::reject_method_other_than_post_or_put),
         )
         .add_route(
             "/metrics",

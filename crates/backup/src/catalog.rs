@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use futures::{StreamExt as _, stream};
 use model::Failure;
 
-use crate::manifest::{BACKUPS, Header, backup_name_from_key, backup_name_prefix, backup_manifest_key};
+use crate::manifest::{BACKUPS, Header, backup_manifest_key, backup_name_from_key, backup_name_prefix};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 

@@ -10,7 +10,7 @@ use replication::{RestoreDir, RestoreMode, RestorePart};
 use storage::{IncomingState, StorageError, Subject};
 
 use crate::catalog::Catalog;
-use crate::manifest::{Content, GroupManifest, Manifest, day_file_part_size, backup_manifest_key};
+use crate::manifest::{Content, GroupManifest, Manifest, backup_manifest_key, day_file_part_size};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::verify::is_intact_backup_record_batch;
@@ -208,7 +208,8 @@ impl Download<'_, '_> {
     }
 
     async fn skip_corrupt_object_or_fail(&mut self, content: Content) -> Result<(), Failure> {
-        let reason = if self.repository.get_object(&backup_manifest_key(&self.progress.name)).await?.is_none() {
+        let reason = if self.repository.get_object(&backup_manifest_key(&self.progress.name)).await?.is_none()
+        {
             "the backup was deleted during the restore"
         } else if self.options.skip_corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing");

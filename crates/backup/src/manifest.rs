@@ -186,7 +186,10 @@ impl Content {
 
     /// Returns the byte offset of the first repository object of this day file or these snapshot
     /// records that is missing from the listing `stored` or has the wrong size.
-    pub(crate) fn first_missing_backup_object_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
+    pub(crate) fn first_missing_backup_object_offset(
+        self,
+        stored: &BTreeMap<String, ObjectInfo>,
+    ) -> Option<u64> {
         self.object_keys_and_offsets().into_iter().find_map(|(key, offset)| {
             let size = stored.get(&key).map_or(0, |object| object.size);
             let is_missing = match self {

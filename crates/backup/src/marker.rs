@@ -174,7 +174,9 @@ async fn is_backup_marker_abandoned(
     listed: &BTreeMap<String, ObjectInfo>,
 ) -> Result<bool, Failure> {
     let note_key = key_of_backup_marker_expiry_record(key, marker);
-    if let Some(note) = listed.get(&note_key).filter(|note| is_backup_marker_expired_at(marker, note.modified_ms)) {
+    if let Some(note) =
+        listed.get(&note_key).filter(|note| is_backup_marker_expired_at(marker, note.modified_ms))
+    {
         // Read the object storage's current time from a newly written probe object. The
         // modification time of an existing object is unreliable, because the storage's clock may
         // have been set back since it was written.

@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name_from_key, backup_manifest_key};
+use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_manifest_key, backup_name_from_key};
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
@@ -50,7 +50,8 @@ impl Repository {
         // some shards.
         old.retain(|entry| entry.header.sequence < *sequence);
 
-        let running = marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest)).await?;
+        let running =
+            marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest)).await?;
         let mut deleted = Vec::new();
         for entry in old {
             if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {

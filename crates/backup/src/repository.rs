@@ -10,7 +10,7 @@ use model::Failure;
 
 use crate::catalog::Catalog;
 use crate::destination::Destination;
-use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_backup_name, backup_manifest_key};
+use crate::manifest::{Manifest, ManifestError, VERSION, backup_manifest_key, is_generated_backup_name};
 use crate::s3::S3Store;
 use crate::store::{DirectoryStore, ObjectInfo, Store};
 
@@ -106,9 +106,10 @@ impl Repository {
                 &key,
                 &format!("it has version {version}, and this binary reads {VERSION}"),
             )),
-            Err(ManifestError::Corrupt(reason)) => {
-                Ok(StoredManifest::Corrupt { reason, cluster_id: extract_cluster_id_from_corrupt_manifest(&text) })
-            }
+            Err(ManifestError::Corrupt(reason)) => Ok(StoredManifest::Corrupt {
+                reason,
+                cluster_id: extract_cluster_id_from_corrupt_manifest(&text),
+            }),
         }
     }
 }

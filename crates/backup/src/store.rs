@@ -70,7 +70,11 @@ impl Store for DirectoryStore {
     }
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
-        self.0.put(&parse_object_key_as_path(key)?, bytes.into()).await.map(drop).map_err(|error| error.to_string())
+        self.0
+            .put(&parse_object_key_as_path(key)?, bytes.into())
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {

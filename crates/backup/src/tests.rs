@@ -102,7 +102,11 @@ impl BackupSource for MockCluster {
         Box::pin(async { Ok(BackupPlan { cluster_id: self.id.to_owned(), groups: vec![0] }) })
     }
 
-    fn export_raft_group_snapshot(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+    fn export_raft_group_snapshot(
+        &self,
+        _: u64,
+        known: Vec<u128>,
+    ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let store = storage::Store::open_on_key_value_backend(
                 Arc::new(MemoryKv::new()),

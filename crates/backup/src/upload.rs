@@ -295,7 +295,10 @@ impl Upload<'_, '_> {
     }
 
     async fn upload_raft_group(&mut self, group: u64) -> Result<GroupManifest, Failure> {
-        let mut pieces = self.source.export_raft_group_snapshot(group, self.list_hashes_in_backup_repository(group).await?).await?;
+        let mut pieces = self
+            .source
+            .export_raft_group_snapshot(group, self.list_hashes_in_backup_repository(group).await?)
+            .await?;
         let mut manifest = GroupManifest { group, ..GroupManifest::default() };
         let mut part = Vec::new();
         let mut reused = Vec::new();

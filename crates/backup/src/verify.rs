@@ -7,7 +7,7 @@ use model::Failure;
 use storage::transfer::Piece;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::manifest::{BACKUPS, Content, GROUPS, backup_name_from_key, backup_manifest_key};
+use crate::manifest::{BACKUPS, Content, GROUPS, backup_manifest_key, backup_name_from_key};
 use crate::repository::StoredManifest;
 use crate::store::ObjectInfo;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
@@ -138,7 +138,9 @@ async fn verify_stored_content_hash(
         let Some(bytes) = repository.get_object(&key).await? else { return Ok(None) };
         size += bytes.len() as u64;
         match content {
-            Content::Records(_, hash) => return Ok(is_intact_backup_record_batch(&bytes, hash).then_some(size)),
+            Content::Records(_, hash) => {
+                return Ok(is_intact_backup_record_batch(&bytes, hash).then_some(size));
+            }
             Content::DayFile(..) => hasher.update(&bytes),
         }
     }

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use self::shard_cardinality::{CardinalitySum, CountingOptions, ShardCardinality};
 use crate::{
-    RETRY_AFTER, decode_json_message, encode_json_message, run_on_blocking_thread, upgrade_weak_ref_unless_node_is_stopping,
+    RETRY_AFTER, decode_json_message, encode_json_message, run_on_blocking_thread,
+    upgrade_weak_ref_unless_node_is_stopping,
 };
 
 const TOPIC: &str = "cardinality";

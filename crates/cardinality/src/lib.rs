@@ -43,7 +43,9 @@ fn decode_json_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> 
         .map_err(|error| Failure::internal(format!("invalid message from another node: {error}")))
 }
 
-async fn run_on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_on_blocking_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Failure::unavailable(error.to_string(), RETRY_AFTER))

@@ -44,7 +44,9 @@ use storage::head::DAY_MS;
 
 use self::claims::Scope;
 use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
+use crate::{
+    RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping,
+};
 
 const TOPIC: &str = "limits";
 /// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
@@ -131,9 +133,10 @@ impl Limiter {
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
 
         replication.coordinator().register_peer_request_handler(TOPIC, Arc::clone(&limiter) as _);
-        replication
-            .coordinator()
-            .register_peer_request_handler(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
+        replication.coordinator().register_peer_request_handler(
+            status::TOPIC,
+            Arc::new(status::UsageResponder(Arc::downgrade(&limiter))),
+        );
         replication.set_series_admission_control(Arc::clone(&limiter) as _);
 
         let background_limiter = Arc::clone(&limiter);
@@ -175,7 +178,9 @@ impl Limiter {
                 let Ok(account) = account else { return };
                 if let Err(error) = limiter.report_shard_usage(account, &led.known, &shard, term).await {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
-                } else if let Err(error) = limiter.save_which_series_rules_or_scrapes_write(&led, shard.id()).await {
+                } else if let Err(error) =
+                    limiter.save_which_series_rules_or_scrapes_write(&led, shard.id()).await
+                {
                     tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
                 }
             });
@@ -188,7 +193,12 @@ impl Limiter {
     }
 
     fn shard_count(&self) -> Result<usize, Failure> {
-        Ok(upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.shard_map().load().all_shards().len().max(1))
+        Ok(upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
+            .shard_map()
+            .load()
+            .all_shards()
+            .len()
+            .max(1))
     }
 
     fn record_rejections(&self, tenant: &str, limit: &str, count: usize) {
@@ -245,7 +255,9 @@ impl Limiter {
 
     async fn handle_peer_limit_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
         match request {
-            Request::Report(from, counts) => self.lock_tenant_usage_ledger()?.replace_shard_series_counts(from, counts)?,
+            Request::Report(from, counts) => {
+                self.lock_tenant_usage_ledger()?.replace_shard_series_counts(from, counts)?
+            }
             Request::Reserve(reservation) => return self.reserve_capacity_for_new_series(&reservation).await,
             Request::Samples(tenant, claim) => {
                 let wait = self
@@ -334,8 +346,8 @@ impl Limiter {
 
 impl Responder for Limiter {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(
-            async move { encode_json_message(&self.handle_peer_limit_request(decode_json_message(&request)?).await?) },
-        )
+        Box::pin(async move {
+            encode_json_message(&self.handle_peer_limit_request(decode_json_message(&request)?).await?)
+        })
     }
 }

@@ -14,8 +14,8 @@ use rustls::{
 
 use crate::parsed::ParsedCert;
 use crate::{
-    Roots, accept_any_client_cert, accept_any_server_cert, certificate_subject_alt_names, client_verifier, certificate_display_name,
-    load_cert_and_key, server_verifier,
+    Roots, accept_any_client_cert, accept_any_server_cert, certificate_display_name,
+    certificate_subject_alt_names, client_verifier, load_cert_and_key, server_verifier,
 };
 
 /// A certificate and its private key, both in PEM.
@@ -38,7 +38,10 @@ fn build_certificate_params(name: &str, is_ca: bool) -> CertificateParams {
 /// does.
 fn self_signed_cert(name: &str, is_ca: bool) -> CertAndKey {
     let key = KeyPair::generate().unwrap();
-    CertAndKey { cert: build_certificate_params(name, is_ca).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
+    CertAndKey {
+        cert: build_certificate_params(name, is_ca).self_signed(&key).unwrap().pem(),
+        key: key.serialize_pem(),
+    }
 }
 
 struct CertificateAuthority(Issuer<'static, KeyPair>, String);
@@ -125,7 +128,10 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 }
 
 /// Runs a TLS handshake in memory. An error names the side that failed, and its reason.
-fn run_in_memory_tls_handshake(mut client: ClientConnection, mut server: ServerConnection) -> Result<(), String> {
+fn run_in_memory_tls_handshake(
+    mut client: ClientConnection,
+    mut server: ServerConnection,
+) -> Result<(), String> {
     for _ in 0..20 {
         let mut bytes = Vec::new();
         while client.wants_write() {
@@ -244,8 +250,8 @@ fn a_version_1_certificate_can_be_a_root_but_not_an_intermediate() {
     let mut v1_params = CertificateParams::default();
     v1_params.distinguished_name.push(DnType::CommonName, "old");
     let v1_issuer = Issuer::new(v1_params, KeyPair::from_pem(&v1_cert.key).unwrap());
-    let mut leaf =
-        CertificateAuthority(v1_issuer, v1_cert.cert.clone()).issue_certificate(&build_certificate_params("admin", false));
+    let mut leaf = CertificateAuthority(v1_issuer, v1_cert.cert.clone())
+        .issue_certificate(&build_certificate_params("admin", false));
     leaf.cert += &v1_cert.cert;
 
     let handshake = |roots: &str| {
@@ -358,6 +364,10 @@ fn certificate_names_are_extracted_and_corrupt_certificates_never_panic() {
     for index in 0..der.len() {
         let mut corrupt = der.clone();
         corrupt[index] ^= 0x55;
-        let _ = (certificate_subject_alt_names(&corrupt), certificate_display_name(&corrupt), certificate_display_name(&der[..index]));
+        let _ = (
+            certificate_subject_alt_names(&corrupt),
+            certificate_display_name(&corrupt),
+            certificate_display_name(&der[..index]),
+        );
     }
 }

@@ -17,7 +17,9 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 
 use crate::chain::Roots;
-use crate::parsed::{ParsedCert, Usage, certificate_subject_alt_names, certificate_dns_names_and_ip_addresses};
+use crate::parsed::{
+    ParsedCert, Usage, certificate_dns_names_and_ip_addresses, certificate_subject_alt_names,
+};
 
 /// The reason why a certificate is rejected.
 #[derive(Debug)]

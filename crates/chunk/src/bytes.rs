@@ -2,7 +2,7 @@
 //! Bit-packing is in `bits.rs`.
 
 use model::varint::{self, VarintError};
-pub(crate) use model::varint::{push_varint as push_varint, unzigzag, zigzag};
+pub(crate) use model::varint::{push_varint, unzigzag, zigzag};
 
 use crate::ChunkError;
 
@@ -51,10 +51,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_varint(&mut self) -> Result<u64, ChunkError> {
-        let (value, len) = varint::read_varint(&self.bytes[self.position..]).map_err(|error| match error {
-            VarintError::Truncated => ChunkError::Truncated(self.bytes.len()),
-            VarintError::Overflow => ChunkError::Invalid("varint"),
-        })?;
+        let (value, len) =
+            varint::read_varint(&self.bytes[self.position..]).map_err(|error| match error {
+                VarintError::Truncated => ChunkError::Truncated(self.bytes.len()),
+                VarintError::Overflow => ChunkError::Invalid("varint"),
+            })?;
         self.position += len;
         Ok(value)
     }

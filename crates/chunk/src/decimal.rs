@@ -48,7 +48,8 @@ fn smallest_lossless_decimal_exponent(value: f64, min_exponent: u8) -> Option<u8
     if value == 0.0 || !value.is_finite() {
         return (value.to_bits() == 0).then_some(min_exponent);
     }
-    (min_exponent..=MAX_EXPONENT).find(|e| scale_float_to_decimal_integer(value, POWERS_OF_TEN[usize::from(*e)]).1)
+    (min_exponent..=MAX_EXPONENT)
+        .find(|e| scale_float_to_decimal_integer(value, POWERS_OF_TEN[usize::from(*e)]).1)
 }
 
 /// Whether `value` is zero or not finite. Such values are expected in any column, and do not count
@@ -150,7 +151,10 @@ fn scale_floats_to_decimal_integers(
 
     if inexact != 0 {
         exception_rows.extend(
-            (0..).zip(values).filter(|(_, v)| !scale_float_to_decimal_integer(**v, power).1).map(|(i, _): (u32, _)| i),
+            (0..)
+                .zip(values)
+                .filter(|(_, v)| !scale_float_to_decimal_integer(**v, power).1)
+                .map(|(i, _): (u32, _)| i),
         );
     }
 }
@@ -174,10 +178,19 @@ mod tests {
             &[f64::NAN, -0.0, 7.0, f64::INFINITY, 8.5],
             Some((1, &[70, 70, 70, 70, 85], &[0, 1, 3])),
         );
-        assert_detected_decimal_exponent_and_integers(&[1e-12, 1.0], Some((12, &[1, 1_000_000_000_000], &[])));
-        assert_detected_decimal_exponent_and_integers(&[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2], None);
+        assert_detected_decimal_exponent_and_integers(
+            &[1e-12, 1.0],
+            Some((12, &[1, 1_000_000_000_000], &[])),
+        );
+        assert_detected_decimal_exponent_and_integers(
+            &[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2],
+            None,
+        );
         assert_detected_decimal_exponent_and_integers(&[1e300, 1e301, 5e-324], None);
-        assert_detected_decimal_exponent_and_integers(&[2_251_799_813_685_247.0], Some((0, &[2_251_799_813_685_247], &[])));
+        assert_detected_decimal_exponent_and_integers(
+            &[2_251_799_813_685_247.0],
+            Some((0, &[2_251_799_813_685_247], &[])),
+        );
         assert_detected_decimal_exponent_and_integers(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
     }
 

@@ -15,7 +15,7 @@
 
 use std::ops::Range;
 
-use crate::bytes::{Reader, reject_trailing_bytes, push_varint};
+use crate::bytes::{Reader, push_varint, reject_trailing_bytes};
 use crate::{ChunkError, Encoder, decimal, pack};
 
 /// The encoding of a column, stored in the low four bits of its first byte. 4 is a reference to
@@ -189,8 +189,10 @@ fn approximate_floats_as_decimals(
     ints.clear();
     distances.clear();
     exception_rows.clear();
-    let mut last =
-        values.iter().find_map(|v| decimal::round_to_scaled_decimal_integer(*v, exponent)).map_or(0, |(int, _)| int);
+    let mut last = values
+        .iter()
+        .find_map(|v| decimal::round_to_scaled_decimal_integer(*v, exponent))
+        .map_or(0, |(int, _)| int);
     for (row, &value) in values.iter().enumerate() {
         if let Some((int, decimal)) = decimal::round_to_scaled_decimal_integer(value, exponent) {
             last = int;
@@ -257,7 +259,10 @@ fn encode_special_float_value_runs(exceptions: &[Exception], out: &mut Vec<u8>) 
     }
 }
 
-fn decode_special_float_value_runs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
+fn decode_special_float_value_runs(
+    reader: &mut Reader<'_>,
+    count: usize,
+) -> Result<Vec<Exception>, ChunkError> {
     let runs = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use crate::bytes::{Reader, reject_trailing_bytes, push_varint, push_zigzag_varint};
-use crate::{ChunkError, Encoder, decode_timestamp_column, decode_float_column};
+use crate::bytes::{Reader, push_varint, push_zigzag_varint, reject_trailing_bytes};
+use crate::{ChunkError, Encoder, decode_float_column, decode_timestamp_column};
 
 /// The limit on the total spans and buckets of all rows in the columnar encoding. Beyond it,
 /// histograms are encoded one by one, so that a small input cannot make the decoder allocate much
@@ -32,7 +32,11 @@ const MAX_CELLS: usize = 1 << 22;
 const BY_COLUMNS: u8 = 0;
 const ONE_BY_ONE: u8 = 1;
 
-pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[H], out: &mut Vec<u8>) {
+pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
+    encoder: &mut Encoder,
+    histograms: &[H],
+    out: &mut Vec<u8>,
+) {
     if histograms.is_empty() {
         return;
     }
@@ -136,7 +140,10 @@ pub fn encode_histogram_bucket_layout(histogram: &Histogram, out: &mut Vec<u8>) 
 /// Decodes the output of [`encode_histogram_bucket_layout`] at the start of `bytes`. Returns a histogram of that
 /// layout with all buckets 0, and the number of bytes consumed. More than `max_buckets` positive or
 /// negative buckets are rejected before they are allocated.
-pub fn decode_histogram_bucket_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usize), ChunkError> {
+pub fn decode_histogram_bucket_layout(
+    bytes: &[u8],
+    max_buckets: usize,
+) -> Result<(Histogram, usize), ChunkError> {
     let mut reader = Reader::new(bytes);
     let layout = read_histogram_bucket_layout(&mut reader, 0)?;
     if layout.positive > max_buckets || layout.negative > max_buckets {
@@ -251,7 +258,11 @@ fn decode_reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
     }
 }
 
-pub(crate) fn decode_native_histograms(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) -> Result<(), ChunkError> {
+pub(crate) fn decode_native_histograms(
+    bytes: &[u8],
+    count: usize,
+    out: &mut Vec<Arc<Histogram>>,
+) -> Result<(), ChunkError> {
     if count == 0 {
         return reject_trailing_bytes(bytes);
     }

@@ -26,7 +26,9 @@ mod histogram;
 mod pack;
 
 pub use float::Tag;
-pub use histogram::{decode_histogram_bucket_layout, encode_histogram_bucket_layout, is_same_histogram_bucket_layout};
+pub use histogram::{
+    decode_histogram_bucket_layout, encode_histogram_bucket_layout, is_same_histogram_bucket_layout,
+};
 
 use std::borrow::Borrow;
 use std::ops::Range;
@@ -149,9 +151,12 @@ pub fn decode_timestamp_column(bytes: &[u8], count: usize, out: &mut Vec<i64>) -
     }
 
     out.reserve(count);
-    pack::decode_bit_packed_integers(&header, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
-        out.extend_from_slice(block)
-    })?;
+    pack::decode_bit_packed_integers(
+        &header,
+        &mut reader,
+        (count, std::slice::from_ref(&(0..count))),
+        |block| out.extend_from_slice(block),
+    )?;
     reader.ensure_no_trailing_bytes()
 }
 

@@ -610,9 +610,12 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let header = Header::read(&mut reader).unwrap();
             let mut out = Vec::new();
-            decode_bit_packed_integers(&header, &mut reader, (count, &[rows.clone(), count..count]), |block| {
-                out.extend_from_slice(block)
-            })
+            decode_bit_packed_integers(
+                &header,
+                &mut reader,
+                (count, &[rows.clone(), count..count]),
+                |block| out.extend_from_slice(block),
+            )
             .unwrap();
             reader.ensure_no_trailing_bytes().unwrap();
             assert_eq!(out, values[rows]);

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use chunk::{
-    ChunkError, Encoder, MAX_ROWS, Tag, decode_histogram_column, decode_float_column_ranges, decode_float_column_range, decode_timestamp_column,
-    decode_float_column,
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_float_column, decode_float_column_range,
+    decode_float_column_ranges, decode_histogram_column, decode_timestamp_column,
 };
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
@@ -22,7 +22,8 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
 
     for (from, to) in (0..values.len()).step_by(11).flat_map(|from| [(from, from + 40), (from / 2, from)]) {
         out.truncate(1);
-        decode_float_column_range(&bytes, values.len(), from..to, &mut out).expect("a row range of a valid column decodes");
+        decode_float_column_range(&bytes, values.len(), from..to, &mut out)
+            .expect("a row range of a valid column decodes");
         assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
     }
 

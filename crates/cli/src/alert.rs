@@ -313,7 +313,10 @@ mod tests {
         }
 
         assert!(parse(&["add"]).is_err() && parse(&["silence", "nothing"]).is_err());
-        assert_eq!(convert_bare_alert_name_to_matcher(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
+        assert_eq!(
+            convert_bare_alert_name_to_matcher(vec!["Down".into(), "a=b".into()]),
+            ["alertname=\"Down\"", "a=b"]
+        );
         assert!(parse_key_value_pairs(vec!["a=~b".into()], "labels").is_err());
     }
 }

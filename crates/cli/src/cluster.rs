@@ -316,7 +316,9 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             let form = format!(
                 "lost={lost}&accept_data_loss={accept_data_loss}&allow_empty_shards={allow_empty_shards}"
             );
-            moves::print_progress_to_stderr("checking the surviving replicas; a recovery can take a minute\n");
+            moves::print_progress_to_stderr(
+                "checking the surviving replicas; a recovery can take a minute\n",
+            );
 
             let response = request_api_data(server, &Method::POST, "cluster/recover", &form).await?;
             let steps = render::json_array_field(&response, "steps").iter().filter_map(Value::as_str);

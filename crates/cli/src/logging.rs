@@ -47,7 +47,11 @@ where
         let now = model::time::format_rfc3339(model::seam::Clock::now_ms(&model::seam::SystemClock::new()));
         let level = event.metadata().level();
         let target = event.metadata().target();
-        write!(out, "time={now} level={level} component={target} msg={}", quote_logfmt_value_if_needed(&line.message))?;
+        write!(
+            out,
+            "time={now} level={level} component={target} msg={}",
+            quote_logfmt_value_if_needed(&line.message)
+        )?;
         writeln!(out, "{}", line.fields)
     }
 }

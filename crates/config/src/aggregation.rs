@@ -17,7 +17,10 @@ use crate::section::Section;
 const SAME_NAME_REASON: &str =
     "the inputs are stored too, so a query of that name would count both inputs and outputs";
 
-pub(crate) fn read_stream_aggregation_configs(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
+pub(crate) fn read_stream_aggregation_configs(
+    block: &mut Section<'_>,
+    retention: &[RetentionRule],
+) -> Vec<Aggregation> {
     let mut entries: Vec<Aggregation> = Vec::new();
     block.read_subsections(
         "stream_aggregation",
@@ -153,7 +156,8 @@ fn read_aggregation_relabel_rules(item: &mut Section<'_>, key: &str) -> Vec<mode
 }
 
 fn read_aggregation_match_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
-    let is_list = item.consume_non_null_yaml_value("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
+    let is_list =
+        item.consume_non_null_yaml_value("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
     let mut texts =
         if is_list { item.read_text_list("match") } else { Vec::from_iter(item.read_text("match")) };
     if texts.is_empty() {
@@ -260,9 +264,10 @@ mod tests {
     #[test]
     fn aggregation_selector_may_match_all_series() {
         let selector = |key: &str| {
-            let entries =
-                load_stream_aggregations_from_yaml(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"))
-                    .unwrap();
+            let entries = load_stream_aggregations_from_yaml(&format!(
+                "{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"
+            ))
+            .unwrap();
             assert_eq!(entries[0].quantiles, [0.5, 0.9]);
             entries[0].to_rule_group(&model::TenantId::anonymous()).unwrap();
             entries[0].selectors[0].0.clone()

@@ -12,7 +12,10 @@ use crate::ConfigSources;
 
 /// Loads an Alertmanager configuration file, the additional fragments in `parts`, and the templates
 /// that it lists. Other files that it refers to need not exist.
-pub fn load_alertmanager_config(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
+pub fn load_alertmanager_config(
+    file: Option<&Path>,
+    parts: &[String],
+) -> Result<(Config, NotificationTemplates), String> {
     load_alertmanager_config_with_cached_files(&ConfigSources::default(), file, parts)
 }
 

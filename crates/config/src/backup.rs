@@ -87,7 +87,10 @@ mod tests {
     #[test]
     fn backup_destinations_are_parsed_from_urls_and_thanos_objstore_configs() {
         let s3 = "{type: s3, prefix: p, config: {bucket: b, endpoint: 'h:1', part_size: 5, sse_config: {type: ''}}}";
-        assert_eq!(parse_backup_destination(None, s3), Ok(("s3://b/p".into(), vec!["config.part_size".into()])));
+        assert_eq!(
+            parse_backup_destination(None, s3),
+            Ok(("s3://b/p".into(), vec!["config.part_size".into()]))
+        );
         assert_eq!(parse_backup_destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");
         let with_hedging = "{type: S3, hedging_config: {enabled: true}, config: {bucket: b, endpoint: 'h/', bucket_lookup_type: Path}}";
         assert_eq!(
@@ -96,7 +99,9 @@ mod tests {
         );
         assert_eq!(parse_backup_destination(Some("file:///a b"), "").unwrap().0, "/a b");
         assert_eq!(
-            parse_backup_destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}").unwrap().0,
+            parse_backup_destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}")
+                .unwrap()
+                .0,
             "/d/p"
         );
     }

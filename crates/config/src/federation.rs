@@ -77,8 +77,8 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
             );
         }
 
-        let label =
-            resolve_copies_of_key_to_region_label(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
+        let label = resolve_copies_of_key_to_region_label(&mut region, kind, &regions)
+            .unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
         let http = http::read_http_client_config(&mut region, true);
         let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();

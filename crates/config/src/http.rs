@@ -206,7 +206,9 @@ fn read_jwt_grant(oauth2: &mut Section<'_>) -> Option<JwtGrant> {
         );
     }
 
-    let claims = oauth2.consume_non_null_yaml_value("claims").map(|claims| golang::encode_go_value_as_json(&claims.to_value()));
+    let claims = oauth2
+        .consume_non_null_yaml_value("claims")
+        .map(|claims| golang::encode_go_value_as_json(&claims.to_value()));
     let claims = claims.map(|json| json.ok().filter(|json| json.starts_with('{')));
     if claims == Some(None) {
         oauth2.report_validation_error("claims", "claims must be a mapping of JSON values");

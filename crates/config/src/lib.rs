@@ -243,7 +243,9 @@ pub fn load_config_from_str(
 /// Loads a standalone HTTP client configuration (`http_config` of alertmanager.yml). Relative paths
 /// are resolved against `dir`.
 pub fn load_http_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
-    load_standalone_yaml_mapping(text, "http_config", dir, env, |section| http::read_http_client_config(section, true))
+    load_standalone_yaml_mapping(text, "http_config", dir, env, |section| {
+        http::read_http_client_config(section, true)
+    })
 }
 
 /// Parses a standalone YAML mapping that is not part of `prometheus.yml`, and reads it with `read`.
@@ -302,7 +304,9 @@ pub fn read_text_file(path: &Path) -> Result<String, String> {
         return Err(format!("has {size} bytes, more than {MAX_FILE_BYTES}"));
     }
     let bytes = std::fs::read(path).map_err(|e| e.to_string())?;
-    model::text::decode_utf8_or_utf16_text(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
+    model::text::decode_utf8_or_utf16_text(&bytes)
+        .map(std::borrow::Cow::into_owned)
+        .map_err(|e| e.to_string())
 }
 
 fn parse_main_config_file(
@@ -319,7 +323,8 @@ fn parse_main_config_file(
     let global = scrape_job::read_global_section(&mut top, env);
     engine::read_runtime_section(&mut top);
     let rule_files = read_file_globs_from_config(&mut top, "rule_files", "rule");
-    let scrape_config_patterns = read_file_globs_from_config(&mut top, "scrape_config_files", "scrape config");
+    let scrape_config_patterns =
+        read_file_globs_from_config(&mut top, "scrape_config_files", "scrape config");
     let mut jobs = Vec::new();
     let mut job_yaml = BTreeMap::new();
     read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
@@ -499,8 +504,10 @@ pub fn validate_scrape_targets_and_http_clients(loaded: &LoadedConfig) -> (Vec<S
 
     for endpoint in &loaded.remote_write {
         let url = &endpoint.settings.url;
-        problems
-            .extend(find_http_client_config_error(&endpoint.http).map(|error| format!("remote_write to {url}: {error}")));
+        problems.extend(
+            find_http_client_config_error(&endpoint.http)
+                .map(|error| format!("remote_write to {url}: {error}")),
+        );
     }
     (problems, warnings)
 }
@@ -518,9 +525,9 @@ fn find_http_client_config_error(http: &HttpConfig) -> Option<ClientError> {
 /// targets.
 fn find_scrape_job_http_client_errors(job: &JobConfig) -> impl Iterator<Item = String> {
     let discovery_clients = job.discovery.iter().filter_map(Discovery::http_config);
-    std::iter::once(&job.http)
-        .chain(discovery_clients)
-        .filter_map(|http| Some(format!("scrape job {:?}: {}", job.job_name, find_http_client_config_error(http)?)))
+    std::iter::once(&job.http).chain(discovery_clients).filter_map(|http| {
+        Some(format!("scrape job {:?}: {}", job.job_name, find_http_client_config_error(http)?))
+    })
 }
 
 fn check_file_sd_targets(

@@ -34,7 +34,11 @@ pub struct Problem {
 
 /// Parses the first YAML document of `text`. Prometheus ignores further documents too.
 pub(crate) fn parse_yaml(text: &str) -> Result<Node, Problem> {
-    yaml::parse_yaml_document(text).map_err(|yaml::YamlError { line, column, message }| Problem { line, column, message })
+    yaml::parse_yaml_document(text).map_err(|yaml::YamlError { line, column, message }| Problem {
+        line,
+        column,
+        message,
+    })
 }
 
 /// A line and column in a configuration file.
@@ -447,7 +451,8 @@ impl<'a> Section<'a> {
     /// Reads a size in bytes, or `default` if it is absent or 0. Records a non-zero result in the
     /// effective configuration.
     pub(crate) fn read_size_or(&mut self, key: &str, default: u64) -> u64 {
-        let text = if self.consume_non_null_yaml_value(key).is_some() { self.read_raw_text(key) } else { None };
+        let text =
+            if self.consume_non_null_yaml_value(key).is_some() { self.read_raw_text(key) } else { None };
         let parsed = text.map(|text| size::parse_byte_size(&text));
         let bytes = match parsed {
             Some(Err(error)) => {

@@ -169,7 +169,10 @@ http_sd_configs:
 
 #[test]
 fn config_errors_report_line_and_column() {
-    assert_first_config_error("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
+    assert_first_config_error(
+        "globl:\n",
+        "1:1: field globl not found in the configuration, did you mean global?",
+    );
     assert_first_config_error(
         "global:\n  scrape_intervall: 1s\n",
         "2:3: field scrape_intervall not found in global, did you mean scrape_interval?",

@@ -104,7 +104,10 @@ impl Consul {
 
         labels
             .set("service", name)
-            .set("tags", join_with_enclosing_separators(&json_array_to_strings(&service["Tags"]), &self.tag_separator))
+            .set(
+                "tags",
+                join_with_enclosing_separators(&json_array_to_strings(&service["Tags"]), &self.tag_separator),
+            )
             .set("health", aggregate_health(&instance["Checks"]))
             .set_labels_from_json_map("metadata_", &node["Meta"])
             .set_labels_from_json_map("service_metadata_", &service["Meta"])

@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::Sender;
 use crate::config::TargetGroup;
-use crate::groups::{read_target_groups_file, label_target_groups_with_origin};
+use crate::groups::{label_target_groups_with_origin, read_target_groups_file};
 
 /// How often the modification times of the files are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -90,7 +90,8 @@ impl FileSource {
 
             match read_target_groups_file(&path) {
                 Ok(groups) => {
-                    let groups = label_target_groups_with_origin(groups, "__meta_filepath", &path.to_string_lossy());
+                    let groups =
+                        label_target_groups_with_origin(groups, "__meta_filepath", &path.to_string_lossy());
                     changed |= cached.is_none_or(|(_, old)| *old != groups);
                     self.files.insert(path, (version, groups));
                 }

@@ -1,6 +1,8 @@
 //! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream `discovery/gce/gce.go`.
 
-use http_client::api::{Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, percent_encode};
+use http_client::api::{
+    Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, percent_encode,
+};
 use http_client::auth::environment::Environment;
 use http_client::auth::google::{self, GoogleIam};
 use serde_json::Value;

@@ -145,7 +145,11 @@ fn validate_target_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<T
 }
 
 /// Sets `label` to `origin` in each group and prefixes the group's source with `origin`.
-pub(crate) fn label_target_groups_with_origin(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
+pub(crate) fn label_target_groups_with_origin(
+    mut groups: Vec<TargetGroup>,
+    label: &str,
+    origin: &str,
+) -> Vec<TargetGroup> {
     for group in &mut groups {
         group.labels.insert(label, origin);
         group.source = format!("{origin}:{}", group.source);

@@ -10,7 +10,7 @@ use http_client::{ClientError, FetchRequest, HttpClient, Secret, Url};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
-use crate::groups::{MAX_BYTES, parse_target_groups_json, label_target_groups_with_origin};
+use crate::groups::{MAX_BYTES, label_target_groups_with_origin, parse_target_groups_json};
 use crate::{Sender, SourceHealth};
 
 /// A source that polls an HTTP server for target groups.

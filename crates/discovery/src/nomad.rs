@@ -24,7 +24,8 @@ pub struct Nomad {
 
 impl Nomad {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let mut options = encode_url_query_string([("namespace", &*self.namespace), ("region", &*self.region)]);
+        let mut options =
+            encode_url_query_string([("namespace", &*self.namespace), ("region", &*self.region)]);
         if self.allow_stale {
             options.push_str("&stale=");
         }

@@ -113,7 +113,10 @@ impl OpenStack {
         // Floating IPs, keyed by instance ID and fixed IP.
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
-        for ip in fetch_paginated_openstack_list(api, project, &format!("{network}floatingips"), "floatingips").await? {
+        for ip in
+            fetch_paginated_openstack_list(api, project, &format!("{network}floatingips"), "floatingips")
+                .await?
+        {
             let port = json_scalar_to_string(&ip["port_id"]);
             let fixed = json_scalar_to_string(&ip["fixed_ip_address"]);
             let public = json_scalar_to_string(&ip["floating_ip_address"]);
@@ -160,14 +163,27 @@ impl OpenStack {
     ) -> Result<Vec<TargetGroup>, ApiError> {
         // Some clouds already include the API version in the service URL.
         let service = project.service_url("load-balancer")?.replace("v2.0/", "");
-        let balancers =
-            fetch_paginated_openstack_list(api, project, &format!("{service}v2.0/lbaas/loadbalancers"), "loadbalancers")
-                .await?;
-        let listeners =
-            fetch_paginated_openstack_list(api, project, &format!("{service}v2.0/lbaas/listeners"), "listeners").await?;
-        let floating =
-            fetch_paginated_openstack_list(api, project, &format!("{}floatingips", openstack_network_api_url(project)?), "floatingips")
-                .await?;
+        let balancers = fetch_paginated_openstack_list(
+            api,
+            project,
+            &format!("{service}v2.0/lbaas/loadbalancers"),
+            "loadbalancers",
+        )
+        .await?;
+        let listeners = fetch_paginated_openstack_list(
+            api,
+            project,
+            &format!("{service}v2.0/lbaas/listeners"),
+            "listeners",
+        )
+        .await?;
+        let floating = fetch_paginated_openstack_list(
+            api,
+            project,
+            &format!("{}floatingips", openstack_network_api_url(project)?),
+            "floatingips",
+        )
+        .await?;
 
         let target = |balancer: &Value| {
             let listener = listeners.iter().find(|listener| {
@@ -239,7 +255,12 @@ fn openstack_instance_labels(server: &Value) -> Option<MetaLabels> {
 }
 
 /// Fetches all pages of the OpenStack list at `url` and returns the items of their array `name`.
-async fn fetch_paginated_openstack_list(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
+async fn fetch_paginated_openstack_list(
+    api: &Api,
+    project: &Project,
+    url: &str,
+    name: &str,
+) -> Result<Vec<Value>, ApiError> {
     let mut items = Vec::new();
     let mut url = url.to_owned();
     loop {

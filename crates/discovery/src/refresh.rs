@@ -164,7 +164,8 @@ impl RefreshedSource {
 
         // Do not follow redirects if the discovery mechanism adds its own credentials, which could
         // otherwise leak to another server.
-        let follow_redirects = config.http.follow_redirects && !config.kind.discovery_mechanism_adds_own_credentials();
+        let follow_redirects =
+            config.http.follow_redirects && !config.kind.discovery_mechanism_adds_own_credentials();
         let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
         if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
             // These discovery mechanisms set `Authorization` themselves, so the credentials in the

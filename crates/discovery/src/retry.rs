@@ -12,7 +12,10 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(800);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Sends `request`, and retries with backoff if the response has a transient error status.
-pub(crate) async fn send_discovery_request_with_retries(api: &Api, request: Request) -> Result<ApiResponse, ApiError> {
+pub(crate) async fn send_discovery_request_with_retries(
+    api: &Api,
+    request: Request,
+) -> Result<ApiResponse, ApiError> {
     for attempt in 0..MAX_RETRIES {
         let outcome = api.send(request.clone()).await;
         let Err(ApiError::Status { status, retry_after, .. }) = &outcome else { return outcome };

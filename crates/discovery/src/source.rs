@@ -71,7 +71,12 @@ impl Source {
 
     /// Runs the discovery source and sends its target groups, tagged with the index `source`, until
     /// `stop` is cancelled.
-    pub async fn run_service_discovery(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
+    pub async fn run_service_discovery(
+        self,
+        source: usize,
+        updates: mpsc::Sender<Update>,
+        stop: CancellationToken,
+    ) {
         let sender = Sender { source, updates };
         let work = async {
             match self.0 {

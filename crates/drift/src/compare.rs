@@ -72,7 +72,11 @@ pub(super) struct ComparisonResult {
 ///
 /// Nodes that are down still count for the checks that protect data and notifications, because they
 /// return with the same settings. Drift is reported only for nodes that are up.
-pub(super) fn compare_node_settings_for_drift(me: &Member, members: &[Member], is_complete: bool) -> ComparisonResult {
+pub(super) fn compare_node_settings_for_drift(
+    me: &Member,
+    members: &[Member],
+    is_complete: bool,
+) -> ComparisonResult {
     let up = || members.iter().filter(|member| member.is_up);
     let with_tenancy = members.iter().find(|member| member.settings.tenancy);
     let default_tenant = cluster_default_tenant(members).unwrap_or(&me.settings.default_tenant);

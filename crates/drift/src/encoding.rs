@@ -41,7 +41,10 @@ pub(super) fn encode_alertmanager_config(
 /// Encodes stream aggregation settings, so that nodes can detect configuration drift in them. The
 /// drift checks `rule-files` and `retention-rules` omit these settings to stay compatible with
 /// earlier Isobar versions.
-pub(super) fn encode_stream_aggregations_for_drift_check(aggregations: &[Aggregation], default_tenant: &TenantId) -> String {
+pub(super) fn encode_stream_aggregations_for_drift_check(
+    aggregations: &[Aggregation],
+    default_tenant: &TenantId,
+) -> String {
     let encode_entry = |entry: &Aggregation| {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
         format!("{tenant} {} {}\n", entry.output_settings_hash(), entry.settle)
@@ -130,7 +133,10 @@ isobar:
             let text = format!(
                 "isobar: {{stream_aggregation: [{{match: m, interval: 1m, outputs: [total], {keys}}}]}}"
             );
-            encode_stream_aggregations_for_drift_check(&load_test_config(&text).isobar.aggregations, &TenantId::anonymous())
+            encode_stream_aggregations_for_drift_check(
+                &load_test_config(&text).isobar.aggregations,
+                &TenantId::anonymous(),
+            )
         };
         assert_eq!(encode(""), "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n");
         for keys in ["settle: 15m", "max_initial_value: 1", "drop_input_labels: [a]"] {

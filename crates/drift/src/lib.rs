@@ -204,7 +204,8 @@ impl ConfigComparison {
             }
         }
 
-        self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
+        self.coordinator
+            .register_peer_request_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
         // Applying for the lease only announces that this node is up and compares its configuration
         // with those of the other nodes; holding the lease has no effect.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
@@ -271,7 +272,9 @@ impl ConfigComparison {
             (
                 "external-url",
                 rule || alert,
-                url.map_or_else(none, |url| if url.contains('@') { short_hash_of_config_text(url) } else { url.clone() }),
+                url.map_or_else(none, |url| {
+                    if url.contains('@') { short_hash_of_config_text(url) } else { url.clone() }
+                }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
             (
@@ -283,7 +286,9 @@ impl ConfigComparison {
             (
                 "tenant-limits",
                 true,
-                limits.map_or_else(none, |limits| short_hash_of_config_text(&limits.format_for_config_drift_detection())),
+                limits.map_or_else(none, |limits| {
+                    short_hash_of_config_text(&limits.format_for_config_drift_detection())
+                }),
             ),
             ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
             ("rule-files", rule && !has_slos, groups.clone()),
@@ -292,7 +297,10 @@ impl ConfigComparison {
             (
                 "stream-aggregation",
                 rule && !aggregations.is_empty() || store && expires_inputs,
-                short_hash_of_config_text(&encoding::encode_stream_aggregations_for_drift_check(aggregations, default_tenant)),
+                short_hash_of_config_text(&encoding::encode_stream_aggregations_for_drift_check(
+                    aggregations,
+                    default_tenant,
+                )),
             ),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
@@ -377,7 +385,9 @@ impl ConfigComparison {
             let is_me = node == self.node;
             let settings = match is_me {
                 true => self.local_settings.lock().clone(),
-                false => serde_json::from_slice(records.get(&meta_store_key_for_node_settings(node))?).ok()?,
+                false => {
+                    serde_json::from_slice(records.get(&meta_store_key_for_node_settings(node))?).ok()?
+                }
             };
             let is_up = is_me || up.iter().any(|participant| participant.node == node);
             Some(Member { node, name, is_storage_node: replication.is_storage_node(node), is_up, settings })

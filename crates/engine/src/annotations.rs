@@ -277,7 +277,11 @@ impl Operation {
 }
 
 fn append_metric_name_to_annotation(text: &str, name: &str) -> String {
-    if name.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", quote_go_string(name)) }
+    if name.is_empty() {
+        text.to_owned()
+    } else {
+        format!("{text} for metric name {}", quote_go_string(name))
+    }
 }
 
 /// One method for each of Prometheus's annotations.
@@ -314,7 +318,8 @@ impl Annotations {
     }
 
     pub(crate) fn add_bad_bucket_label_warning(&mut self, name: &str, label: &str, span: Span) {
-        let text = format!("bucket label \"le\" is missing or has a malformed value of {}", quote_go_string(label));
+        let text =
+            format!("bucket label \"le\" is missing or has a malformed value of {}", quote_go_string(label));
         self.add_warning_annotation(&append_metric_name_to_annotation(&text, name), span);
     }
 
@@ -394,7 +399,10 @@ impl Annotations {
 
     pub(crate) fn add_non_counter_type_label_info(&mut self, name: &str, kind: &str, span: Span) {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
-        self.add_info_annotation(&format!("{text}, got {}: {}", quote_go_string(kind), quote_go_string(name)), span);
+        self.add_info_annotation(
+            &format!("{text}, got {}: {}", quote_go_string(kind), quote_go_string(name)),
+            span,
+        );
     }
 
     pub(crate) fn add_forced_monotonicity_info(
@@ -437,7 +445,10 @@ impl Annotations {
 
     pub(crate) fn add_quantile_nan_result_info(&mut self, name: &str, span: Span) {
         self.add_info_annotation(
-            &append_metric_name_to_annotation("input to histogram_quantile has NaN observations, result is NaN", name),
+            &append_metric_name_to_annotation(
+                "input to histogram_quantile has NaN observations, result is NaN",
+                name,
+            ),
             span,
         );
     }

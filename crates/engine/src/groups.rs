@@ -83,7 +83,9 @@ impl State {
             Self::Count(count) => count_present_values_per_step(count, floats),
             Self::Moments(moments) => moments.add_series_values(floats),
             Self::Values(values) => {
-                for (values, value) in values.iter_mut().zip(floats).filter(|(_, v)| !is_missing_value_marker(**v)) {
+                for (values, value) in
+                    values.iter_mut().zip(floats).filter(|(_, v)| !is_missing_value_marker(**v))
+                {
                     values.push(*value);
                 }
             }
@@ -121,7 +123,9 @@ impl State {
                 add_counts(count, &n);
             }
             (Self::Extreme(best), Self::Extreme(more)) => {
-                best.iter_mut().zip(more).for_each(|(best, value)| *best = update_min_or_max_aggregate(op, *best, value));
+                best.iter_mut()
+                    .zip(more)
+                    .for_each(|(best, value)| *best = update_min_or_max_aggregate(op, *best, value));
             }
             (Self::Count(count), Self::Count(n)) => add_counts(count, &n),
             (Self::Moments(moments), Self::Moments(more)) => moments.merge(&more),

@@ -8,7 +8,7 @@ use model::Failure;
 
 use crate::column::is_missing_value_marker;
 use crate::encoding::{Reader, Writer};
-use crate::sum::{ExactSum, ExactSums, scale_by_power_of_two, multiply_with_rounding_error};
+use crate::sum::{ExactSum, ExactSums, multiply_with_rounding_error, scale_by_power_of_two};
 
 /// The squares of values of at least this magnitude (2^300) are summed separately.
 const LARGE_THRESHOLD: f64 = f64::from_bits((1023 + 300) << 52);

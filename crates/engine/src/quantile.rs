@@ -3,7 +3,7 @@
 
 use model::Histogram;
 
-use crate::histogram::{Bucket, histogram_buckets_in_ascending_order, fraction_of_bucket_below_value};
+use crate::histogram::{Bucket, fraction_of_bucket_below_value, histogram_buckets_in_ascending_order};
 
 /// The relative difference between the counts of neighbouring classic buckets below which it is
 /// treated as a rounding error.

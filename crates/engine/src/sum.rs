@@ -418,7 +418,11 @@ impl ExactSum {
     /// float.
     pub(crate) fn mean(&self, count: f64) -> f64 {
         let sum = self.rounded_sum();
-        if sum.is_finite() { sum / count } else { scale_by_power_of_two(self.sum_divided_by_power_of_two(64) / count, 64) }
+        if sum.is_finite() {
+            sum / count
+        } else {
+            scale_by_power_of_two(self.sum_divided_by_power_of_two(64) / count, 64)
+        }
     }
 
     /// Encodes the sum. Equal sums have equal encodings.

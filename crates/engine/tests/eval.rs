@@ -96,7 +96,8 @@ fn parse_and_evaluate_promql(
 /// immediately rather than delayed, which is Prometheus's default.
 fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
     let grid = StepGrid::for_instant_query(minutes * 60_000);
-    let actual = match parse_and_evaluate_promql(&load_series(lines), query, grid, &eval_context(grid, true)) {
+    let actual = match parse_and_evaluate_promql(&load_series(lines), query, grid, &eval_context(grid, true))
+    {
         Ok(value) => format_query_result(&value),
         Err(error) => format!("error: {error}\n"),
     };
@@ -177,7 +178,9 @@ fn queries_return_each_result_type() {
     assert_instant_query(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
 
     let range = StepGrid::for_range_query(0, 60_000, 60_000);
-    let error = parse_and_evaluate_promql(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false)).unwrap_err();
+    let error =
+        parse_and_evaluate_promql(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false))
+            .unwrap_err();
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
 
@@ -205,8 +208,13 @@ fn series_that_differ_only_in_type_are_merged() {
 
         let range = StepGrid::for_range_query(0, 600_000, 60_000);
         let ctx = EvalContext { features: ctx.features, ..eval_context(range, false) };
-        let merged =
-            parse_and_evaluate_promql(&load_series(&consecutive), "count(increase(a_total[2m]))", range, &ctx).unwrap();
+        let merged = parse_and_evaluate_promql(
+            &load_series(&consecutive),
+            "count(increase(a_total[2m]))",
+            range,
+            &ctx,
+        )
+        .unwrap();
         assert_eq!(format_query_result(&merged), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
     }
 }

@@ -17,7 +17,9 @@ pub const MAX_SCHEMA: i8 = 8;
 /// Builds spans and counts from `buckets`, which must be sorted by index. Buckets with the same
 /// index are summed, and empty buckets are omitted where that saves space. Returns `None` if an
 /// index does not fit in 32 bits.
-pub(crate) fn build_histogram_bucket_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Option<(Vec<Span>, Vec<f64>)> {
+pub(crate) fn build_histogram_bucket_spans(
+    buckets: impl IntoIterator<Item = (i64, f64)>,
+) -> Option<(Vec<Span>, Vec<f64>)> {
     let mut spans: Vec<Span> = Vec::new();
     let mut counts: Vec<f64> = Vec::new();
     let mut next_index = 0i64;
@@ -71,7 +73,8 @@ pub fn reduce_histogram_resolution(histogram: &mut Histogram, schema: i8) {
 
     let shift = (i32::from(histogram.schema) - i32::from(schema)).min(63) as u32;
     let reduce = |spans: &mut Vec<Span>, counts: &mut Vec<f64>| {
-        let merged = iter_bucket_indexes_and_counts(spans, counts).map(|(index, count)| (((index - 1) >> shift) + 1, count));
+        let merged = iter_bucket_indexes_and_counts(spans, counts)
+            .map(|(index, count)| (((index - 1) >> shift) + 1, count));
         // Merging buckets moves their indexes towards 0, so the indexes still fit in 32 bits.
         if let Some((new_spans, new_counts)) = build_histogram_bucket_spans(merged) {
             (*spans, *counts) = (new_spans, new_counts);
@@ -197,7 +200,8 @@ mod tests {
     }
 
     fn histogram_with_buckets(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
-        let (positive_spans, positive_buckets) = build_histogram_bucket_spans(buckets.iter().copied()).unwrap();
+        let (positive_spans, positive_buckets) =
+            build_histogram_bucket_spans(buckets.iter().copied()).unwrap();
         Histogram { schema, positive_spans, positive_buckets, ..Histogram::default() }
     }
 

@@ -71,7 +71,9 @@ pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
 
     let (_, format, range) = best.or(open_metrics).unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
     // Only an explicitly requested escaping scheme is used. Scrapers repeat it in each media range.
-    let escaping = parse_name_escaping_from_accept_header(range).or_else(|| parse_name_escaping_from_accept_header(accept)).unwrap_or_default();
+    let escaping = parse_name_escaping_from_accept_header(range)
+        .or_else(|| parse_name_escaping_from_accept_header(accept))
+        .unwrap_or_default();
     NegotiatedFormat { format, escaping }
 }
 
@@ -460,7 +462,8 @@ mod tests {
 
     #[test]
     fn text_formats_expose_floats_and_classic_histograms() {
-        let text = String::from_utf8(encode_test_series_as_exposition("text/plain;escaping=allow-utf-8")).unwrap();
+        let text =
+            String::from_utf8(encode_test_series_as_exposition("text/plain;escaping=allow-utf-8")).unwrap();
         assert_eq!(
             text,
             "# TYPE \"a.b\" untyped\n{\"a.b\",\"c.d\"=\"x\\\"\\n\"} 1.5 1000\n# TYPE h histogram\n\
@@ -472,7 +475,8 @@ mod tests {
         let classic = String::from_utf8(encode_test_series_as_exposition("")).unwrap();
         assert!(classic.starts_with("# TYPE a_b untyped\na_b{c_d=\"x\\\"\\n\"} 1.5 1000\n"), "{classic}");
 
-        let openmetrics = String::from_utf8(encode_test_series_as_exposition("application/openmetrics-text")).unwrap();
+        let openmetrics =
+            String::from_utf8(encode_test_series_as_exposition("application/openmetrics-text")).unwrap();
         assert!(
             openmetrics.starts_with("# TYPE a_b unknown\na_b{c_d=\"x\\\"\\n\"} 1.5 1\n"),
             "{openmetrics}"
@@ -481,7 +485,8 @@ mod tests {
 
         for scheme in ["dots", "values"] {
             let text =
-                String::from_utf8(encode_test_series_as_exposition(&format!("text/plain;escaping={scheme}"))).unwrap();
+                String::from_utf8(encode_test_series_as_exposition(&format!("text/plain;escaping={scheme}")))
+                    .unwrap();
             let name = if scheme == "dots" { "a_dot_b" } else { "U__a_2e_b" };
             assert!(text.contains(&format!("# TYPE {name} untyped\n")), "{text}");
         }

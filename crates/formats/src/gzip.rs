@@ -80,7 +80,10 @@ mod tests {
 
         let two_members = [gzip_compress(b"a"), gzip_compress(b"b")].concat();
         assert_eq!(decompress_gzip_with_limit(&two_members, 0).unwrap(), b"ab");
-        assert!(matches!(decompress_gzip_with_limit(&compressed[..compressed.len() - 9], 0), Err(DecodeError::Gzip(_))));
+        assert!(matches!(
+            decompress_gzip_with_limit(&compressed[..compressed.len() - 9], 0),
+            Err(DecodeError::Gzip(_))
+        ));
         assert!(matches!(decompress_gzip_with_limit(b"no gzip", 0), Err(DecodeError::Gzip(_))));
     }
 

@@ -27,9 +27,14 @@ use model::seam::{BatchSeries, SeriesData, WriteBatch};
 use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use compare::{Comparison, LOOKBACK_MS, compare_import_with_stored_samples, drop_already_stored_samples_from_import};
+pub use compare::{
+    Comparison, LOOKBACK_MS, compare_import_with_stored_samples, drop_already_stored_samples_from_import,
+};
 pub use counters::{CounterSample, find_counter_resets, non_stale_counter_samples};
-pub use replicas::{fill_gaps_from_other_replica, fill_gaps_from_replica_without_counter_reset_check, merge_overlapping_series};
+pub use replicas::{
+    fill_gaps_from_other_replica, fill_gaps_from_replica_without_counter_reset_check,
+    merge_overlapping_series,
+};
 
 use crate::limits::DecodedSize;
 use crate::remote_read::write_histogram_fields;
@@ -115,7 +120,11 @@ pub fn append_samples_to_write_batch(batch: &mut WriteBatch, data: &SeriesData, 
 
 /// Returns the samples in `range` of one series of `batch`, without its labels. Of several samples
 /// with the same timestamp, the first is kept.
-pub fn extract_series_samples_from_batch(batch: &WriteBatch, series: &BatchSeries, range: TimeRange) -> SeriesData {
+pub fn extract_series_samples_from_batch(
+    batch: &WriteBatch,
+    series: &BatchSeries,
+    range: TimeRange,
+) -> SeriesData {
     let to_usize_range = |range: &Range<u32>| range.start as usize..range.end as usize;
     let floats = batch.samples[to_usize_range(&series.samples)]
         .iter()
@@ -282,7 +291,8 @@ fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> R
                 size.count_decoded_bytes(8 * (data.values.len() - previous_len))?;
             }
             (7, Kind::Bytes) => {
-                let (histogram, position, _) = histogram::decode_native_histogram_protobuf(wire.read_message("series.histograms")?)?;
+                let (histogram, position, _) =
+                    histogram::decode_native_histogram_protobuf(wire.read_message("series.histograms")?)?;
                 size.add_histogram(&histogram)?;
                 data.histograms.push((u32::try_from(position).unwrap_or(u32::MAX), Arc::new(histogram)));
             }

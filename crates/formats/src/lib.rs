@@ -5,9 +5,9 @@
 //! Allocations are bounded by the size of the input and by [`RequestLimits`], and no input causes a
 //! panic.
 //!
-//! Reading order: [`remote_write`] (over [`fuzz_snappy`] and the protobuf reader in `wire`), [`text`],
+//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`],
 //! [`protobuf`], [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms),
-//! [`negotiate_federation_format`], [`tsdb`] (Prometheus's blocks), [`import`].
+//! [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
 //!
 //! # Write batches
 //!

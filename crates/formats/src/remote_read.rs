@@ -18,8 +18,12 @@ use model::seam::SeriesData;
 use model::{Histogram, Labels};
 
 pub use chunks::{Chunk, ChunkKind, encode_samples_as_chunks};
-pub use client::{decode_remote_read_response, encode_remote_read_request, encode_streamed_remote_read_request};
-pub use request::{MAX_MATCHERS, MAX_QUERIES, ReadQuery, ReadRequest, ResponseKind, decode_remote_read_request};
+pub use client::{
+    decode_remote_read_response, encode_remote_read_request, encode_streamed_remote_read_request,
+};
+pub use request::{
+    MAX_MATCHERS, MAX_QUERIES, ReadQuery, ReadRequest, ResponseKind, decode_remote_read_request,
+};
 pub use stream::{ChunkedSeries, decode_remote_read_frame};
 
 use crate::wire_write::{WireWriter, encode_zigzag};

@@ -52,7 +52,10 @@ mod tests {
         let text = b"isobar ".repeat(1000);
         assert_eq!(decompress_snappy_block(&compress_snappy_block(&text).unwrap(), 0).unwrap(), text);
         assert_eq!(decompress_snappy_block(&compress_snappy_block(b"").unwrap(), 1).unwrap(), b"");
-        assert_eq!(decompress_snappy_block(&compress_snappy_block(&[7; 1 << 20]).unwrap(), 1 << 20).unwrap(), vec![7; 1 << 20]);
+        assert_eq!(
+            decompress_snappy_block(&compress_snappy_block(&[7; 1 << 20]).unwrap(), 1 << 20).unwrap(),
+            vec![7; 1 << 20]
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! instead of silently ending the input, and label names that are not UTF-8 are rejected
 //! immediately.
 //!
-//! [`prometheus`] and [`fuzz_openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
+//! [`prometheus`] and [`openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
 //! series text into labels, and [`custom`] converts classic histograms to custom buckets.
 //! [`Template`] reads only the values of an otherwise unchanged exposition, and [`mod@write`]
 //! writes expositions.
@@ -149,8 +149,12 @@ impl<'a> Parser<'a> {
             return Ok(None);
         }
         let entry = match self.format {
-            TextFormat::Prometheus => prometheus::parse_next_exposition_line(&mut self.cursor, &mut self.kind),
-            TextFormat::OpenMetrics => openmetrics::parse_next_openmetrics_line(&mut self.cursor, &mut self.kind),
+            TextFormat::Prometheus => {
+                prometheus::parse_next_exposition_line(&mut self.cursor, &mut self.kind)
+            }
+            TextFormat::OpenMetrics => {
+                openmetrics::parse_next_openmetrics_line(&mut self.cursor, &mut self.kind)
+            }
         };
         self.has_ended = !matches!(entry, Ok(Some(_)));
         entry

@@ -1,5 +1,5 @@
 //! Readers for the files of a Prometheus TSDB block ([`Meta`], [`Index`], [`Segment`] and
-//! [`Tombstones`]) and for the six chunk encodings ([`decode_chunk`]), which streamed remote read
+//! [`Tombstones`]) and for the six chunk encodings ([`decode_tsdb_chunk`]), which streamed remote read
 //! also uses.
 //!
 //! Files are read incrementally through [`ReadAt`], so memory use does not grow with their size,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use formats::import::{self, Comparison, Digest, Series};
-use formats::remote_read::{encode_samples_as_chunks, decode_remote_read_frame, write_chunked_frames};
+use formats::remote_read::{decode_remote_read_frame, encode_samples_as_chunks, write_chunked_frames};
 use formats::tsdb::{MAX_DECODED_CHUNK, decode_tsdb_chunk};
 use formats::{RequestLimits, snappy};
 use model::histogram::{ResetHint, Span};
@@ -63,15 +63,27 @@ fn unknown_chunk_encodings_and_invalid_import_requests_are_errors() {
     assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
     for invalid in [
         import_series_with_unbounded_time_range(series_of_ones_at_seconds([2, 1])),
-        import_series_with_unbounded_time_range(SeriesData { values: Vec::new(), ..series_of_ones_at_seconds([1]) }),
-        import_series_with_unbounded_time_range(SeriesData { starts: vec![1], ..series_of_ones_at_seconds([1, 2]) }),
+        import_series_with_unbounded_time_range(SeriesData {
+            values: Vec::new(),
+            ..series_of_ones_at_seconds([1])
+        }),
+        import_series_with_unbounded_time_range(SeriesData {
+            starts: vec![1],
+            ..series_of_ones_at_seconds([1, 2])
+        }),
         import_series_with_unbounded_time_range(SeriesData {
             histograms: vec![(1, Arc::default())],
             ..series_of_ones_at_seconds([1])
         }),
         Series { range: TimeRange::from_inclusive_bounds(0, 999), data: series_of_ones_at_seconds([1]) },
     ] {
-        assert!(import::decode_import_request(&import::encode_import_request(&[invalid]), &RequestLimits::default()).is_err());
+        assert!(
+            import::decode_import_request(
+                &import::encode_import_request(&[invalid]),
+                &RequestLimits::default()
+            )
+            .is_err()
+        );
     }
 }
 
@@ -110,7 +122,8 @@ fn import_checksum_covers_labels_and_samples_but_not_counter_reset_hints() {
 #[test]
 fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
     let remaining = |stored: SeriesData| {
-        let mut series = import_series_with_unbounded_time_range(series_of_ones_at_seconds((0..1000).step_by(100)));
+        let mut series =
+            import_series_with_unbounded_time_range(series_of_ones_at_seconds((0..1000).step_by(100)));
         import::drop_already_stored_samples_from_import(&mut series, &stored);
         series.data.timestamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
     };
@@ -147,8 +160,12 @@ fn staleness_marker_dropped_by_storage_is_not_reported_as_missing() {
 
 #[test]
 fn import_skips_samples_covered_by_a_replica_with_a_long_scrape_interval() {
-    let mut series = import_series_with_unbounded_time_range(series_of_ones_at_seconds((0..3000).step_by(600)));
-    import::drop_already_stored_samples_from_import(&mut series, &series_of_ones_at_seconds([1400, 2000, 2600]));
+    let mut series =
+        import_series_with_unbounded_time_range(series_of_ones_at_seconds((0..3000).step_by(600)));
+    import::drop_already_stored_samples_from_import(
+        &mut series,
+        &series_of_ones_at_seconds([1400, 2000, 2600]),
+    );
     assert_eq!(series.data.timestamps, [0, 600_000]);
 }
 

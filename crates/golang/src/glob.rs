@@ -17,7 +17,11 @@ pub fn expand_file_glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     };
     let parent = parent.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
-    let dirs = if has_glob_metacharacter(&parent) { expand_file_glob(&parent)? } else { vec![PathBuf::from(&parent)] };
+    let dirs = if has_glob_metacharacter(&parent) {
+        expand_file_glob(&parent)?
+    } else {
+        vec![PathBuf::from(&parent)]
+    };
 
     let mut paths = Vec::new();
     for dir in dirs {

@@ -111,7 +111,10 @@ mod tests {
             Value::new_text("<a&\"\n\u{1}>"),
             Value::Nil,
         ]);
-        assert_eq!(encode_go_value_as_json(&list).unwrap(), r#"[1,1e+21,"\u003ca\u0026\"\n\u0001\u003e",null]"#);
+        assert_eq!(
+            encode_go_value_as_json(&list).unwrap(),
+            r#"[1,1e+21,"\u003ca\u0026\"\n\u0001\u003e",null]"#
+        );
         assert!(encode_go_value_as_json(&Value::Float(f64::NAN)).is_err());
     }
 }

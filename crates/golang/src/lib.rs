@@ -5,7 +5,7 @@
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
 //! This crate does not choose the functions and values that a template gets (see `ruler` and
-//! `alert`). It uses no clock and no network, and reads no files other than time zones. [`expand_file_glob`]
+//! `alert`). It uses no clock and no network, and reads no files other than time zones. [`glob`]
 //! lists directories.
 
 mod decode;
@@ -27,7 +27,7 @@ pub use json::encode_go_value_as_json;
 pub use model::percent::query_escape;
 pub use print::{format_value, sprint, sprintf};
 pub use quote::{quote_go_string, unquote_go_string_literal};
-pub use strings::{base64_url_decode, query_unescape, lowercase_like_go, uppercase_like_go};
+pub use strings::{base64_url_decode, lowercase_like_go, query_unescape, uppercase_like_go};
 pub use template::{
     Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, validate_template_syntax,
 };

@@ -51,8 +51,12 @@ fn unquote_go_literal_to_bytes(literal: &str) -> Option<Vec<u8>> {
                 out.push(u8::try_from(parse_numeric_escape_sequence(&mut chars, 2, 8, c.to_digit(8)?)?).ok()?)
             }
             c @ ('u' | 'U') => {
-                let c =
-                    char::from_u32(parse_numeric_escape_sequence(&mut chars, if c == 'u' { 4 } else { 8 }, 16, 0)?)?;
+                let c = char::from_u32(parse_numeric_escape_sequence(
+                    &mut chars,
+                    if c == 'u' { 4 } else { 8 },
+                    16,
+                    0,
+                )?)?;
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
             }
             _ => return None,
@@ -61,7 +65,12 @@ fn unquote_go_literal_to_bytes(literal: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-fn parse_numeric_escape_sequence(chars: &mut std::str::Chars<'_>, digits: usize, base: u32, first: u32) -> Option<u32> {
+fn parse_numeric_escape_sequence(
+    chars: &mut std::str::Chars<'_>,
+    digits: usize,
+    base: u32,
+    first: u32,
+) -> Option<u32> {
     (0..digits).try_fold(first, |code, _| code.checked_mul(base)?.checked_add(chars.next()?.to_digit(base)?))
 }
 

@@ -100,7 +100,8 @@ pub fn parse_as_go_yaml_version(text: &str, version: Version) -> Result<Node, Ya
 /// Like [`parse_yaml_document`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
 /// although go-yaml reads it as `[a]`.
 pub fn parse_single_document(text: &str) -> Option<Node> {
-    let document = syntax::parse_first_yaml_document(text).ok().filter(|document| document.ignored.is_none())?;
+    let document =
+        syntax::parse_first_yaml_document(text).ok().filter(|document| document.ignored.is_none())?;
     expand::build_yaml_document_tree(&document, Version::V2).ok()
 }
 
@@ -214,9 +215,9 @@ impl Node {
                     .map_or_else(|| Value::new_text(text), Value::Float),
             },
             Kind::Text(text) => Value::new_text(text),
-            Kind::List(items) => {
-                Value::new_untyped_list(items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect())
-            }
+            Kind::List(items) => Value::new_untyped_list(
+                items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect(),
+            ),
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
                     Some((key.scalar_text()?.to_owned(), value.to_value_with_key_filter(keep_key)))

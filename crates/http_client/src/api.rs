@@ -329,7 +329,8 @@ pub fn json_scalar_to_string(value: &Value) -> String {
 mod tests {
     use super::*;
     use crate::test_server::{
-        Server, response_with_endless_body, response_with_gzipped_body, http_200_response, response_whose_body_never_arrives, test_connection_context,
+        Server, http_200_response, response_whose_body_never_arrives, response_with_endless_body,
+        response_with_gzipped_body, test_connection_context,
     };
 
     #[tokio::test]

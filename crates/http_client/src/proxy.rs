@@ -182,8 +182,9 @@ impl Proxy {
 
     /// Adds the `Proxy-Authorization` header to a plain HTTP request that the proxy forwards.
     pub(crate) fn add_authorization(&self, url: &Url, headers: &mut HeaderMap) {
-        let server =
-            self.proxy_server_for_url(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
+        let server = self
+            .proxy_server_for_url(url)
+            .filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
         if let Some(value) = server.and_then(|server| server.authorization.as_ref()) {
             headers.insert(PROXY_AUTHORIZATION, value.clone());
         }

@@ -65,7 +65,8 @@ mod tests {
     #[tokio::test]
     async fn random_dns_resolution_returns_one_address_and_can_pick_each() {
         let addresses: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
-        let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| pick_socket_address_by_modulo(&addresses, number)).collect();
+        let chosen: BTreeSet<SocketAddr> =
+            (0..9).map(|number| pick_socket_address_by_modulo(&addresses, number)).collect();
         assert_eq!(chosen.into_iter().collect::<Vec<_>>(), addresses);
         let found =
             Resolver::new(true, Firewall::default()).call("localhost".parse().unwrap()).await.unwrap();

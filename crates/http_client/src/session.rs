@@ -150,9 +150,12 @@ impl Session {
                 request_headers.append(name.clone(), value.clone());
             }
             let secret_header = match grant.as_ref().filter(|_| is_trusted) {
-                Some(grant) => {
-                    grant.add_signature_or_bearer_token(&mut request, &url, &body, self.context.clock.now_ms())?
-                }
+                Some(grant) => grant.add_signature_or_bearer_token(
+                    &mut request,
+                    &url,
+                    &body,
+                    self.context.clock.now_ms(),
+                )?,
                 None => None,
             };
 

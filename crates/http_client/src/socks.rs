@@ -51,7 +51,9 @@ pub(crate) async fn connect_through_socks(
     let mut reply = [0; 4];
     io.read_exact(&mut reply).await?;
     if reply[1] != 0 {
-        return Err(format!("the SOCKS proxy could not connect: {}", socks_reply_code_message(reply[1])).into());
+        return Err(
+            format!("the SOCKS proxy could not connect: {}", socks_reply_code_message(reply[1])).into()
+        );
     }
     let address_len = match reply[3] {
         1 => 4,

@@ -133,7 +133,11 @@ pub async fn spawn_tcp_listener<F: Future<Output = ()> + Send + 'static>(
     address
 }
 
-async fn serve_and_record_http_requests(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
+async fn serve_and_record_http_requests(
+    io: Box<dyn Io>,
+    log: Arc<Mutex<Vec<RecordedRequest>>>,
+    handler: Handler,
+) {
     let service = service_fn(move |request: Request<Incoming>| {
         let log = Arc::clone(&log);
         let handler = Arc::clone(&handler);
@@ -172,7 +176,8 @@ pub fn redirect_response(location: &str) -> TestResponse {
 pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
     let piece = Bytes::from(piece.repeat(1_000));
     let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
-    let mut response = prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
+    let mut response =
+        prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
     response.headers_mut().remove("content-length");
     response
 }

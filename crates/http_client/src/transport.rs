@@ -138,7 +138,8 @@ fn is_stale_connection_error(error: &legacy::Error) -> bool {
     if let Some(connected) = error.connect_info() {
         connected.get_extras(&mut extensions);
     }
-    let was_reused = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_carried_a_response);
+    let was_reused =
+        extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_carried_a_response);
     let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
     was_reused && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }

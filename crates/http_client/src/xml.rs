@@ -48,7 +48,11 @@ fn unescape_xml_text(text: &str) -> String {
 }
 
 /// Parses the content of the element that starts with `tag`.
-fn parse_xml_element(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Result<Value, String> {
+fn parse_xml_element(
+    reader: &mut Reader<&[u8]>,
+    tag: &BytesStart<'_>,
+    depth: usize,
+) -> Result<Value, String> {
     if depth > MAX_DEPTH {
         return Err(invalid_xml_error("elements are nested too deeply"));
     }

@@ -410,7 +410,9 @@ mod tests {
         cache.insert(&build_series_cache_update_fixture(0, 9));
         for period in 1..600 {
             cache.advance_entry_aging_clock(AGING_PERIOD * period);
-            (0..100).for_each(|n| cache.insert(&build_series_cache_update_fixture(u64::from(period * 100 + n), 9)));
+            (0..100).for_each(|n| {
+                cache.insert(&build_series_cache_update_fixture(u64::from(period * 100 + n), 9))
+            });
             assert_eq!(look_up_test_series(&mut cache, &[0], 7).1.missed, 0);
         }
         assert!(cache.len() < 800, "{}", cache.len());

@@ -83,7 +83,10 @@ mod tests {
             base,
             fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 1)
         );
-        assert_ne!(base, fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), failing_label_decoder, 0));
+        assert_ne!(
+            base,
+            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), failing_label_decoder, 0)
+        );
         assert_ne!(
             fingerprinter.compute_fingerprint(base, b"x"),
             fingerprinter.compute_fingerprint(base, b"y")

@@ -27,7 +27,11 @@ pub(crate) fn reduce_histogram_resolution(histogram: &Histogram) -> Histogram {
 
 /// Lowers the schema of spans and buckets by `schema_delta`. Each new bucket covers
 /// 2^`schema_delta` old ones.
-fn merge_buckets_to_coarser_schema(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span>, Vec<f64>) {
+fn merge_buckets_to_coarser_schema(
+    spans: &[Span],
+    buckets: &[f64],
+    schema_delta: i8,
+) -> (Vec<Span>, Vec<f64>) {
     let mut out: (Vec<Span>, Vec<f64>) = (Vec::new(), Vec::new());
     let mut counts = buckets.iter();
     let mut index = 0i64;
@@ -207,20 +211,36 @@ mod tests {
     fn inconsistent_histograms_are_rejected() {
         assert_histogram_validation_result(exponential_histogram(), |_| {}, "fine");
         assert_histogram_validation_result(exponential_histogram(), |h| h.schema = 9, "fine");
-        assert_histogram_validation_result(exponential_histogram(), |h| h.schema = 53, "has an unknown schema");
-        assert_histogram_validation_result(exponential_histogram(), |h| h.schema = -5, "has an unknown schema");
+        assert_histogram_validation_result(
+            exponential_histogram(),
+            |h| h.schema = 53,
+            "has an unknown schema",
+        );
+        assert_histogram_validation_result(
+            exponential_histogram(),
+            |h| h.schema = -5,
+            "has an unknown schema",
+        );
         assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.count = 8.0,
             "has a count that differs from the sum of its buckets",
         );
-        assert_histogram_validation_result(exponential_histogram(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
+        assert_histogram_validation_result(
+            exponential_histogram(),
+            |h| (h.count, h.sum) = (8.0, f64::NAN),
+            "fine",
+        );
         assert_histogram_validation_result(
             exponential_histogram(),
             |h| (h.count, h.sum) = (6.0, f64::NAN),
             "has a count below the sum of its buckets",
         );
-        assert_histogram_validation_result(exponential_histogram(), |h| (h.count, h.integer) = (8.5, false), "fine");
+        assert_histogram_validation_result(
+            exponential_histogram(),
+            |h| (h.count, h.integer) = (8.5, false),
+            "fine",
+        );
         assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.positive_buckets[0] = -1.0,
@@ -241,7 +261,11 @@ mod tests {
             |h| h.negative_spans[0].length = 2,
             "has spans that do not match its buckets",
         );
-        assert_histogram_validation_result(exponential_histogram(), |h| h.zero_count = -1.0, "has a negative count");
+        assert_histogram_validation_result(
+            exponential_histogram(),
+            |h| h.zero_count = -1.0,
+            "has a negative count",
+        );
         assert_histogram_validation_result(
             exponential_histogram(),
             |h| h.zero_threshold = f64::NAN,
@@ -270,7 +294,10 @@ mod tests {
             positive_buckets: vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0],
             ..Histogram::default()
         };
-        assert!(needs_histogram_resolution_reduction(&fine) && !needs_histogram_resolution_reduction(&exponential_histogram()));
+        assert!(
+            needs_histogram_resolution_reduction(&fine)
+                && !needs_histogram_resolution_reduction(&exponential_histogram())
+        );
 
         let coarse = reduce_histogram_resolution(&fine);
         assert_eq!((coarse.schema, coarse.count), (8, 36.0));

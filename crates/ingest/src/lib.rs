@@ -204,7 +204,11 @@ impl Ingest {
 
     async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
         if let Some(mark) = batch.scrape {
-            self.targets.lock().add_metadata_missed_by_unavailable_shards(&batch.tenant, mark.target, &mut batch.metadata);
+            self.targets.lock().add_metadata_missed_by_unavailable_shards(
+                &batch.tenant,
+                mark.target,
+                &mut batch.metadata,
+            );
         }
 
         let settings = self.settings.load_full();

@@ -59,7 +59,10 @@ impl Ingest {
             cache.advance_entry_aging_clock(self.clock.monotonic_time());
             let stats = cache.look_up_fingerprints(&fingerprints, map.epoch(), &mut hits);
             self.metrics.record_cache_lookups(&stats, &cache);
-            map.all_shards().into_iter().map(|shard| (shard, cache.leader_incarnation_of_cached_series_refs(shard))).collect()
+            map.all_shards()
+                .into_iter()
+                .map(|shard| (shard, cache.leader_incarnation_of_cached_series_refs(shard)))
+                .collect()
         };
 
         let now = self.clock.now_ms();
@@ -101,7 +104,9 @@ impl Ingest {
         let parts = scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
-            if parts.iter().any(|part| cache.leader_incarnation_of_cached_series_refs(part.shard) != part.batch.incarnation) {
+            if parts.iter().any(|part| {
+                cache.leader_incarnation_of_cached_series_refs(part.shard) != part.batch.incarnation
+            }) {
                 return None;
             }
         }
@@ -255,7 +260,8 @@ impl<'a> Planner<'a> {
         let series = &batch.series[index as usize];
         let samples = subslice_or_empty_if_out_of_bounds(&batch.samples, &series.samples);
         let mut histograms = subslice_or_empty_if_out_of_bounds(&batch.histograms, &series.histograms);
-        let mut histogram_starts = subslice_or_empty_if_out_of_bounds(&batch.histogram_starts, &series.histograms);
+        let mut histogram_starts =
+            subslice_or_empty_if_out_of_bounds(&batch.histogram_starts, &series.histograms);
         let mut exemplars = subslice_or_empty_if_out_of_bounds(&batch.exemplars, &series.exemplars);
         let sample_count = samples.len() + histograms.len() + exemplars.len();
         if sample_count == 0 {
@@ -264,7 +270,8 @@ impl<'a> Planner<'a> {
 
         let (valid_histograms, valid_exemplars);
         if histograms.iter().any(|(_, h)| {
-            histogram::needs_histogram_resolution_reduction(h) || histogram::find_histogram_validation_error(h).is_some()
+            histogram::needs_histogram_resolution_reduction(h)
+                || histogram::find_histogram_validation_error(h).is_some()
         }) {
             valid_histograms = self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
             (histograms, histogram_starts) = (&valid_histograms.0, &valid_histograms.1);

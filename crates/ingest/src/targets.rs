@@ -81,7 +81,12 @@ impl Targets {
 
     /// Records that a scrape is about to write series to `shards`. They are assumed to have series
     /// of the target even if the write fails.
-    pub(crate) fn record_shards_of_pending_scrape(&mut self, tenant: &TenantId, target: u64, shards: &[ShardId]) {
+    pub(crate) fn record_shards_of_pending_scrape(
+        &mut self,
+        tenant: &TenantId,
+        target: u64,
+        shards: &[ShardId],
+    ) {
         if let Some(Target { shards_with_series: touched, .. }) =
             self.by_key.get_mut(&(tenant.clone(), target))
         {
@@ -92,7 +97,12 @@ impl Targets {
     }
 
     /// Caches the routing plan of a scrape of `target`, for its next scrape.
-    pub(crate) fn cache_scrape_routing_plan(&mut self, tenant: &TenantId, target: u64, plan: CachedScrapePlan) {
+    pub(crate) fn cache_scrape_routing_plan(
+        &mut self,
+        tenant: &TenantId,
+        target: u64,
+        plan: CachedScrapePlan,
+    ) {
         if let Some(state) = self.by_key.get_mut(&(tenant.clone(), target)) {
             state.cached_plan = Some(Arc::new(plan));
         }
@@ -100,7 +110,11 @@ impl Targets {
 
     /// Returns the cached routing plan of `target`, unless a shard outside the plan must be
     /// notified of the scrape.
-    pub(crate) fn cached_scrape_routing_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
+    pub(crate) fn cached_scrape_routing_plan(
+        &self,
+        tenant: &TenantId,
+        target: u64,
+    ) -> Option<Arc<CachedScrapePlan>> {
         let Target { shards_with_series: touched, cached_plan: plan, .. } =
             self.by_key.get(&(tenant.clone(), target))?;
         plan.clone().filter(|plan| touched.iter().all(|shard| plan.routes_series_to_shard(*shard)))

@@ -266,7 +266,8 @@ fn build_write_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
 
 /// Returns a batch with one `up` sample at `timestamp` for each of `n` targets.
 fn batch_of_up_samples(n: usize, timestamp: i64) -> WriteBatch {
-    let series: Vec<Labels> = (0..n).map(|i| labels_with_name_and_instance("up", &format!("host-{i}:80"))).collect();
+    let series: Vec<Labels> =
+        (0..n).map(|i| labels_with_name_and_instance("up", &format!("host-{i}:80"))).collect();
     let sample = [(timestamp, 1.0)];
     build_write_batch(&series.iter().map(|labels| (labels.clone(), &sample[..])).collect::<Vec<_>>())
 }
@@ -425,8 +426,8 @@ async fn samples_are_routed_by_timestamp() {
 
     let shards = fixture.shards.shards.lock();
     for (timestamp, _) in samples {
-        let shard =
-            &shards[&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
+        let shard = &shards
+            [&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
         assert!(shard.stored.contains_key(&(labels.clone(), timestamp)));
     }
     assert_eq!(shards.values().map(|shard| shard.stored.len()).sum::<usize>(), 4);
@@ -447,8 +448,8 @@ async fn write_is_rerouted_by_newer_shard_map() {
     let shards = fixture.shards.shards.lock();
     for i in 0..40 {
         let labels = labels_with_name_and_instance("up", &format!("host-{i}:80"));
-        let shard =
-            &shards[&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
+        let shard = &shards
+            [&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
         assert!(shard.stored.contains_key(&(labels, tomorrow)));
     }
 }
@@ -543,14 +544,18 @@ async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check()
     };
 
     assert!(write(Some("twin")).await);
-    assert_eq!(Vec::from_iter(fixture.stored_samples().into_keys()), [(labels_with_name_and_instance("m", "a:80"), NOW)]);
+    assert_eq!(
+        Vec::from_iter(fixture.stored_samples().into_keys()),
+        [(labels_with_name_and_instance("m", "a:80"), NOW)]
+    );
     assert!(!write(None).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn changed_label_limits_apply_to_series_in_the_ingest_cache() {
     let fixture = Fixture::new(Limits::default());
-    let sample_at = |timestamp| build_write_batch(&[(labels_with_name_and_instance("m", "a:80"), &[(timestamp, 1.0)])]);
+    let sample_at =
+        |timestamp| build_write_batch(&[(labels_with_name_and_instance("m", "a:80"), &[(timestamp, 1.0)])]);
     fixture.write_batch(sample_at(NOW)).await.unwrap();
     set_max_label_names(&fixture, 2);
     let report = fixture.write_batch(sample_at(NOW + 1)).await.unwrap();
@@ -589,7 +594,8 @@ async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() 
 async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {
-        let labels: Vec<Labels> = series.iter().map(|instance| labels_with_name_and_instance("up", instance)).collect();
+        let labels: Vec<Labels> =
+            series.iter().map(|instance| labels_with_name_and_instance("up", instance)).collect();
         let samples = [(timestamp, 1.0)];
         let mut request = build_write_batch(
             &labels.iter().map(|labels| (labels.clone(), &samples[..])).collect::<Vec<_>>(),
@@ -608,7 +614,9 @@ async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_tar
     let map = ShardMap::new_with_equal_key_ranges(4);
     let host_on_shard = |wanted: u32| {
         let mut hosts = (0..).map(|index| format!("h{index}"));
-        hosts.find(|host| shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted).unwrap()
+        hosts
+            .find(|host| shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted)
+            .unwrap()
     };
     let host_on_shard_2 = host_on_shard(2);
     let host_on_shard_3 = host_on_shard(3);

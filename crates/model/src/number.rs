@@ -241,7 +241,9 @@ pub fn parse_int_with_base_prefix(text: &str) -> Option<i64> {
         has_digit = true;
     }
 
-    if !has_digit || (digits.len() < text.len() || text.contains('_')) && !has_valid_digit_separators(unsigned) {
+    if !has_digit
+        || (digits.len() < text.len() || text.contains('_')) && !has_valid_digit_separators(unsigned)
+    {
         return None;
     }
     if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }

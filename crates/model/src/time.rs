@@ -325,8 +325,10 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
         _ => return None,
     };
 
-    let seconds =
-        days_since_epoch_from_date(year, month, day) * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
+    let seconds = days_since_epoch_from_date(year, month, day) * 86_400
+        + hour * 3600
+        + (minute - offset_minutes) * 60
+        + second;
     Some(seconds * 1000 + millis)
 }
 

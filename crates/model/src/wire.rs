@@ -189,9 +189,17 @@ mod tests {
         assert_eq!(decode_with_version_byte(3, &bytes), Some(value));
 
         assert_eq!(decode_with_version_byte::<Value>(4, &bytes), None, "another version");
-        assert_eq!(decode_with_version_byte::<Value>(3, &[&bytes[..], &[0]].concat()), None, "trailing bytes");
+        assert_eq!(
+            decode_with_version_byte::<Value>(3, &[&bytes[..], &[0]].concat()),
+            None,
+            "trailing bytes"
+        );
         for length in 0..bytes.len() {
-            assert_eq!(decode_with_version_byte::<Value>(3, &bytes[..length]), None, "truncated to {length} bytes");
+            assert_eq!(
+                decode_with_version_byte::<Value>(3, &bytes[..length]),
+                None,
+                "truncated to {length} bytes"
+            );
         }
     }
 }

@@ -63,9 +63,11 @@ pub(crate) fn convert_alertmanager_config(
     top_route["continue"] = json!(true);
     parts["route"] = top_route;
 
-    let receivers = list("receivers").map(|spec| convert_crd_receiver_to_alertmanager(spec, object, converter));
+    let receivers =
+        list("receivers").map(|spec| convert_crd_receiver_to_alertmanager(spec, object, converter));
     parts["receivers"] = receivers.collect::<Result<_, _>>()?;
-    let intervals = list("muteTimeIntervals").map(|spec| convert_crd_time_interval_to_alertmanager(spec, object, converter));
+    let intervals = list("muteTimeIntervals")
+        .map(|spec| convert_crd_time_interval_to_alertmanager(spec, object, converter));
     parts["time_intervals"] = intervals.collect::<Result<_, _>>()?;
     Ok(parts)
 }
@@ -82,7 +84,11 @@ fn prefix_with_namespace_and_object_name(name: &Value, object: &Object) -> Value
 /// Returns `from` with its fields spelled as in `known`, and fails on any other field. The API
 /// server does not validate child routes; the operator decodes them ignoring case and rejects
 /// unknown fields. Skipping a mistyped `matchers` would make a route match every alert.
-fn normalize_field_case_and_reject_unknown(from: &Value, known: &[&str], type_name: &str) -> Result<Value, String> {
+fn normalize_field_case_and_reject_unknown(
+    from: &Value,
+    known: &[&str],
+    type_name: &str,
+) -> Result<Value, String> {
     let field = |(key, value): (&String, &Value)| {
         let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
         Ok((*name.ok_or_else(|| format!("unknown field {key:?} in a {type_name}"))?, value.clone()))
@@ -117,12 +123,19 @@ fn convert_crd_route_to_alertmanager(from: &Value, object: &Object) -> Result<Va
         [("muteTimeIntervals", "mute_time_intervals"), ("activeTimeIntervals", "active_time_intervals")]
     {
         if let Some(names) = from[key].as_array() {
-            route.insert(name.into(), names.iter().map(|name| prefix_with_namespace_and_object_name(name, object)).collect());
+            route.insert(
+                name.into(),
+                names.iter().map(|name| prefix_with_namespace_and_object_name(name, object)).collect(),
+            );
         }
     }
 
     route.insert("matchers".into(), convert_crd_matchers_to_alertmanager(&from["matchers"])?.into());
-    let routes = from["routes"].as_array().into_iter().flatten().map(|child| convert_crd_route_to_alertmanager(child, object));
+    let routes = from["routes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|child| convert_crd_route_to_alertmanager(child, object));
     route.insert("routes".into(), routes.collect::<Result<_, _>>()?);
     Ok(Value::Object(route))
 }
@@ -145,7 +158,11 @@ fn quote_matcher_value(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\""))
 }
 
-fn convert_crd_receiver_to_alertmanager(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+fn convert_crd_receiver_to_alertmanager(
+    from: &Value,
+    object: &Object,
+    converter: &Converter<'_>,
+) -> Result<Value, String> {
     let mut receiver = Map::new();
     receiver.insert("name".into(), prefix_with_namespace_and_object_name(&from["name"], object));
     for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
@@ -194,7 +211,11 @@ fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
 
 /// Applies the Prometheus Operator's conversions of a receiver integration that go beyond renaming
 /// fields. `original` is the integration as it appears in the `AlertmanagerConfig` object.
-fn apply_prometheus_operator_receiver_conversions(map: &mut Map<String, Value>, original: &Value, kind: &str) {
+fn apply_prometheus_operator_receiver_conversions(
+    map: &mut Map<String, Value>,
+    original: &Value,
+    kind: &str,
+) {
     for key in URL_KEYS {
         if let Some(Value::String(url)) = map.get_mut(key) {
             *url = url.trim().to_owned();
@@ -233,7 +254,11 @@ fn apply_prometheus_operator_receiver_conversions(map: &mut Map<String, Value>, 
     }
 }
 
-fn convert_crd_time_interval_to_alertmanager(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+fn convert_crd_time_interval_to_alertmanager(
+    from: &Value,
+    object: &Object,
+    converter: &Converter<'_>,
+) -> Result<Value, String> {
     let mut intervals =
         converter.convert_kubernetes_value_to_config(from.get("timeIntervals").unwrap_or(&json!([])))?;
     for interval in intervals.as_array_mut().into_iter().flatten() {
@@ -242,5 +267,7 @@ fn convert_crd_time_interval_to_alertmanager(from: &Value, object: &Object, conv
             *days = format!("{start}:{}", days["end"].as_i64().unwrap_or(start)).into();
         }
     }
-    Ok(json!({ "name": prefix_with_namespace_and_object_name(&from["name"], object), "time_intervals": intervals }))
+    Ok(
+        json!({ "name": prefix_with_namespace_and_object_name(&from["name"], object), "time_intervals": intervals }),
+    )
 }

@@ -63,13 +63,16 @@ impl Converter<'_> {
     ) -> Result<Option<(String, Value)>, String> {
         let name = to_snake_case(key);
         let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
-        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_null_or_empty_json(value) {
+        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_null_or_empty_json(value)
+        {
             return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
         }
 
         let value = match value {
             Value::String(text) if name == "native_histogram_min_bucket_factor" => {
-                parse_kubernetes_quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
+                parse_kubernetes_quantity(text)
+                    .ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?
+                    .into()
             }
             Value::String(text) if LOWER_CASE_KEYS.contains(&name.as_str()) => {
                 Value::String(text.to_lowercase())
@@ -201,7 +204,10 @@ mod tests {
         for text in ["1.1", "1100m", "+1100000u", "11e-1", "0.0011k", ".11E1"] {
             assert_eq!(parse_kubernetes_quantity(text), Some(1.1), "{text}");
         }
-        assert_eq!((parse_kubernetes_quantity("2Ki"), parse_kubernetes_quantity("1E")), (Some(2048.0), Some(1e18)));
+        assert_eq!(
+            (parse_kubernetes_quantity("2Ki"), parse_kubernetes_quantity("1E")),
+            (Some(2048.0), Some(1e18))
+        );
         for text in ["m", "1x", "1.1.1", "1e", "1e999", "inf", "1 m"] {
             assert_eq!(parse_kubernetes_quantity(text), None, "{text}");
         }

@@ -63,43 +63,49 @@ pub(crate) fn convert_service_monitor(
         _ => ("endpoints", "__meta_kubernetes_endpoint"),
     };
 
-    let mut jobs = build_scrape_job_per_monitor_endpoint(object, converter, "endpoints", role, |endpoint, rules| {
-        if !has_role_selector(spec) {
-            rules.extend(relabel_rules_from_label_selector(&spec["selector"], "service")?);
-        }
-        if let Some(port) = non_empty_text(&endpoint["port"]) {
-            rules.push(relabel_rule_keeping_matching_targets(&format!("{prefix}_port_name"), &port));
-        } else {
-            rules.extend(container_port_rule(&endpoint["targetPort"]));
-        }
+    let mut jobs = build_scrape_job_per_monitor_endpoint(
+        object,
+        converter,
+        "endpoints",
+        role,
+        |endpoint, rules| {
+            if !has_role_selector(spec) {
+                rules.extend(relabel_rules_from_label_selector(&spec["selector"], "service")?);
+            }
+            if let Some(port) = non_empty_text(&endpoint["port"]) {
+                rules.push(relabel_rule_keeping_matching_targets(&format!("{prefix}_port_name"), &port));
+            } else {
+                rules.extend(container_port_rule(&endpoint["targetPort"]));
+            }
 
-        let target = [format!("{prefix}_address_target_kind"), format!("{prefix}_address_target_name")];
-        for (kind, label) in [("Node", "node"), ("Pod", "pod")] {
-            rules.push(json!({
+            let target = [format!("{prefix}_address_target_kind"), format!("{prefix}_address_target_name")];
+            for (kind, label) in [("Node", "node"), ("Pod", "pod")] {
+                rules.push(json!({
                 "source_labels": target, "separator": ";", "regex": format!("{kind};(.*)"), "replacement": "${1}",
                 "target_label": label,
             }));
-        }
-        for (source, label) in [
-            ("namespace", "namespace"),
-            ("service_name", "service"),
-            ("pod_name", "pod"),
-            ("pod_container_name", "container"),
-        ] {
-            rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
-        }
-        if endpoint["filterRunning"] != json!(false) {
-            rules.push(relabel_rule_dropping_terminated_pods());
-        }
+            }
+            for (source, label) in [
+                ("namespace", "namespace"),
+                ("service_name", "service"),
+                ("pod_name", "pod"),
+                ("pod_container_name", "container"),
+            ] {
+                rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
+            }
+            if endpoint["filterRunning"] != json!(false) {
+                rules.push(relabel_rule_dropping_terminated_pods());
+            }
 
-        add_target_label_rules(&spec["targetLabels"], "service", rules);
-        add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
-        rules.push(json!({
+            add_target_label_rules(&spec["targetLabels"], "service", rules);
+            add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
+            rules.push(json!({
             "source_labels": ["__meta_kubernetes_service_name"], "target_label": "job", "replacement": "${1}",
         }));
-        add_job_label_rule(spec, "service", rules);
-        Ok(())
-    })?;
+            add_job_label_rule(spec, "service", rules);
+            Ok(())
+        },
+    )?;
 
     if let Some(service) = kubelet_service {
         for (index, job) in jobs.iter_mut().enumerate() {
@@ -112,37 +118,43 @@ pub(crate) fn convert_service_monitor(
 /// Returns a job for each endpoint of a `PodMonitor`.
 pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) -> Result<Vec<Value>, String> {
     let spec = &object.spec;
-    build_scrape_job_per_monitor_endpoint(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
-        if endpoint["filterRunning"] != json!(false) {
-            rules.push(relabel_rule_dropping_terminated_pods());
-        }
-        if !has_role_selector(spec) {
-            rules.extend(relabel_rules_from_label_selector(&spec["selector"], "pod")?);
-        }
+    build_scrape_job_per_monitor_endpoint(
+        object,
+        converter,
+        "podMetricsEndpoints",
+        "pod",
+        |endpoint, rules| {
+            if endpoint["filterRunning"] != json!(false) {
+                rules.push(relabel_rule_dropping_terminated_pods());
+            }
+            if !has_role_selector(spec) {
+                rules.extend(relabel_rules_from_label_selector(&spec["selector"], "pod")?);
+            }
 
-        let number = non_empty_text(&endpoint["portNumber"]).filter(|number| number != "0");
-        rules.extend(match (non_empty_text(&endpoint["port"]), number) {
-            (Some(name), _) => Some(relabel_rule_keeping_matching_targets(
-                "__meta_kubernetes_pod_container_port_name",
-                &name,
-            )),
-            (None, Some(number)) => Some(relabel_rule_keeping_matching_targets(
-                "__meta_kubernetes_pod_container_port_number",
-                &number,
-            )),
-            (None, None) => container_port_rule(&endpoint["targetPort"]),
-        });
+            let number = non_empty_text(&endpoint["portNumber"]).filter(|number| number != "0");
+            rules.extend(match (non_empty_text(&endpoint["port"]), number) {
+                (Some(name), _) => Some(relabel_rule_keeping_matching_targets(
+                    "__meta_kubernetes_pod_container_port_name",
+                    &name,
+                )),
+                (None, Some(number)) => Some(relabel_rule_keeping_matching_targets(
+                    "__meta_kubernetes_pod_container_port_number",
+                    &number,
+                )),
+                (None, None) => container_port_rule(&endpoint["targetPort"]),
+            });
 
-        for (source, label) in
-            [("namespace", "namespace"), ("pod_container_name", "container"), ("pod_name", "pod")]
-        {
-            rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
-        }
-        add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
-        rules.push(relabel_rule_setting_label("job", &format!("{}/{}", object.namespace, object.name)));
-        add_job_label_rule(spec, "pod", rules);
-        Ok(())
-    })
+            for (source, label) in
+                [("namespace", "namespace"), ("pod_container_name", "container"), ("pod_name", "pod")]
+            {
+                rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
+            }
+            add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
+            rules.push(relabel_rule_setting_label("job", &format!("{}/{}", object.namespace, object.name)));
+            add_job_label_rule(spec, "pod", rules);
+            Ok(())
+        },
+    )
 }
 
 /// Returns the job of a `Probe`, which scrapes the prober once for each target.

@@ -20,7 +20,10 @@ fn build_test_kubernetes_secrets() -> Secrets {
 }
 
 fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
-    let text = match build_test_kubernetes_object(kind, spec).convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).unwrap() {
+    let text = match build_test_kubernetes_object(kind, spec)
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+        .unwrap()
+    {
         ConvertedObject::Jobs(text)
         | ConvertedObject::Rules(text)
         | ConvertedObject::Slos(text)
@@ -230,7 +233,10 @@ fn prometheus_rule_converts_to_a_rule_file() {
         convert_operator_object_to_config_json(Kind::PrometheusRule, spec),
         json!({"groups": [{"name": "g", "rules": [{"record": "one", "expr": "1"}]}]})
     );
-    assert_eq!(convert_operator_object_to_config_json(Kind::PrometheusRule, json!({})), json!({"groups": []}));
+    assert_eq!(
+        convert_operator_object_to_config_json(Kind::PrometheusRule, json!({})),
+        json!({"groups": []})
+    );
 }
 
 #[test]
@@ -305,19 +311,29 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
         monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).is_ok()
             && secrets.take_missing_secret_refs().is_empty()
     );
-    let error = monitor("other").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err();
+    let error =
+        monitor("other").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err();
     assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");
 
     secrets.insert(reference, Err("forbidden".into()));
-    assert_eq!(monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err(), "forbidden");
+    assert_eq!(
+        monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err(),
+        "forbidden"
+    );
 }
 
 #[test]
 fn service_monitor_file_references_are_rejected_unless_allow_files_is_set() {
     let spec = json!({"endpoints": [{"bearerTokenFile": "/var/run/token", "tlsConfig": {"caFile": "/ca"}}]});
     let monitor = build_test_kubernetes_object(Kind::ServiceMonitor, spec);
-    assert!(monitor.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).is_ok());
-    let error = monitor.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), false, None).unwrap_err();
+    assert!(
+        monitor
+            .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+            .is_ok()
+    );
+    let error = monitor
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), false, None)
+        .unwrap_err();
     assert!(error.contains("allow_files"), "{error}");
 
     let error = build_test_kubernetes_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
@@ -375,11 +391,8 @@ fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
     );
     assert_eq!(converted["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
 
-    let error = build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert_to_prometheus_or_alertmanager_config(
-        &build_test_kubernetes_secrets(),
-        true,
-        None,
-    );
+    let error = build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}})))
+        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None);
     assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
 }
 
@@ -410,7 +423,8 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
         "ionosSDConfigs": [{"authorization": {"type": "Bearer"}, "oauth2": {"tokenUrl": "http://t"}}],
     });
 
-    let mut job = convert_operator_object_to_config_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
+    let mut job =
+        convert_operator_object_to_config_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -420,7 +434,14 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
         })
     );
 
-    let error =
-        build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
-    assert!(error.convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None).unwrap_err().contains("is not a quantity"));
+    let error = build_test_kubernetes_object(
+        Kind::Probe,
+        json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}),
+    );
+    assert!(
+        error
+            .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+            .unwrap_err()
+            .contains("is not a quantity")
+    );
 }

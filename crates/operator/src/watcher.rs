@@ -266,7 +266,11 @@ impl Operator {
             let converted = found.iter().map(|(reference, object)| {
                 (
                     reference.clone(),
-                    object.convert_to_prometheus_or_alertmanager_config(&secrets, config.allow_files, config.kubelet_service.as_ref()),
+                    object.convert_to_prometheus_or_alertmanager_config(
+                        &secrets,
+                        config.allow_files,
+                        config.kubelet_service.as_ref(),
+                    ),
                 )
             });
             let converted = converted.collect();

@@ -159,8 +159,10 @@ impl Checker<'_> {
             }
             for label in matching.labels.iter().filter(|_| matching.on) {
                 for _ in matching.include.iter().filter(|included| *included == label) {
-                    let message =
-                        format!("label {} must not occur in ON and GROUP clause at once", quote_go_string(label));
+                    let message = format!(
+                        "label {} must not occur in ON and GROUP clause at once",
+                        quote_go_string(label)
+                    );
                     self.diagnostics.push(operator, message);
                 }
             }
@@ -185,8 +187,10 @@ impl Checker<'_> {
             }
         } else if let (true, Some(matching)) = (op.is_set_operator(), &*matching) {
             if matches!(matching.cardinality, Cardinality::OneToMany | Cardinality::ManyToOne) {
-                self.diagnostics
-                    .push(span, format!("no grouping allowed for {} operation", quote_go_string(op.as_str())));
+                self.diagnostics.push(
+                    span,
+                    format!("no grouping allowed for {} operation", quote_go_string(op.as_str())),
+                );
                 self.diagnostics.push(span, "set operations must always be many-to-many");
             }
             if matching.has_fill() {
@@ -195,8 +199,10 @@ impl Checker<'_> {
         }
 
         if scalar_count > 0 && op.is_set_operator() {
-            let message =
-                format!("set operator {} not allowed in binary scalar expression", quote_go_string(op.as_str()));
+            let message = format!(
+                "set operator {} not allowed in binary scalar expression",
+                quote_go_string(op.as_str())
+            );
             self.diagnostics.push(span, message);
         }
         if scalar_count == 2 { ValueType::Scalar } else { ValueType::Vector }

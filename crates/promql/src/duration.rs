@@ -80,7 +80,10 @@ impl DurationExpr {
 }
 
 /// Replaces every duration expression in the tree by its value.
-pub fn resolve_promql_duration_expressions(expr: &mut Expr, times: QueryTimes) -> Result<(), DurationExprError> {
+pub fn resolve_promql_duration_expressions(
+    expr: &mut Expr,
+    times: QueryTimes,
+) -> Result<(), DurationExprError> {
     let resolve_modifiers = |modifiers: &mut Modifiers| -> Result<(), DurationExprError> {
         if let Some(offset) = &modifiers.offset_expr {
             modifiers.offset_ms = offset.evaluate_ms(times, true)?;

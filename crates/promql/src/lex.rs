@@ -7,7 +7,7 @@
 use model::regex::is_letter;
 
 use crate::ast::{BinaryOp, Span};
-use crate::quote::{quote_go_string, quote_char};
+use crate::quote::{quote_char, quote_go_string};
 use crate::token::{Keyword, Kind, Token, lookup_duration_function, lookup_promql_keyword};
 
 /// The position and message of a lexical error.

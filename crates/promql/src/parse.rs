@@ -296,8 +296,10 @@ impl<'a> Parser<'a> {
         }
 
         let value = parse_promql_number(text).unwrap_or_else(|error| {
-            let message =
-                format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote_go_string(text));
+            let message = format!(
+                "error parsing number: strconv.ParseFloat: parsing {}: {error}",
+                quote_go_string(text)
+            );
             self.diagnostics.push(token.span, message);
             0.0
         });

@@ -60,7 +60,12 @@ fn operator_precedence_matches_prometheus() {
         fn format_expr_with_precedence_brackets(expr: &Expr) -> String {
             match &expr.kind {
                 ExprKind::Binary(b) => {
-                    format!("[{} {} {}]", format_expr_with_precedence_brackets(&b.lhs), b.op.as_str(), format_expr_with_precedence_brackets(&b.rhs))
+                    format!(
+                        "[{} {} {}]",
+                        format_expr_with_precedence_brackets(&b.lhs),
+                        b.op.as_str(),
+                        format_expr_with_precedence_brackets(&b.rhs)
+                    )
                 }
                 ExprKind::Unary(minus, e) => {
                     format!("{}[{}]", if *minus { '-' } else { '+' }, format_expr_with_precedence_brackets(e))

@@ -15,7 +15,7 @@ use crate::ast::{
     Aggregate, At, Binary, Cardinality, DurationExpr, DurationKind, DurationOp, Expr, ExprKind, Extended,
     MatrixSelector, Modifiers, Selector, Subquery, VectorMatching,
 };
-use crate::quote::{quote_go_string, quote_bytes};
+use crate::quote::{quote_bytes, quote_go_string};
 
 /// The options for printing expressions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -352,7 +352,8 @@ impl Printer<'_> {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if is_offset_expr_safe_before_operator(offset) || offset_expr_begins_with_parenthesis(offset) {
+                if is_offset_expr_safe_before_operator(offset) || offset_expr_begins_with_parenthesis(offset)
+                {
                     return self.write_duration_expr(offset);
                 }
                 self.out.write_char('(')?;
@@ -400,7 +401,8 @@ impl Printer<'_> {
     /// Formats a matcher in PromQL syntax, with Go's quoting.
     fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
-        let name = if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote_go_string(name) };
+        let name =
+            if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote_go_string(name) };
         format!("{name}{}{}", matcher.match_op().as_str(), quote_go_string(matcher.value()))
     }
 }

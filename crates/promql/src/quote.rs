@@ -2,7 +2,9 @@
 //!
 //! Not here: finding where a literal ends and whether its escapes are well formed (`lex.rs`).
 
-pub use model::quote::{escape_for_terminal, push_go_quoted_string, quote_go_string, quote_bytes, quote_char};
+pub use model::quote::{
+    escape_for_terminal, push_go_quoted_string, quote_bytes, quote_char, quote_go_string,
+};
 
 /// Returns the bytes that a string literal denotes. `literal` includes its quotes: `"`, `'`, or
 /// backticks, within which there are no escapes. The lexer has validated the escapes; an unknown

@@ -150,8 +150,8 @@ impl Frontend {
                     let started = Instant::now();
                     let context = EvalContext { budget: Arc::clone(&budget), ..context.clone() };
                     let value = expr.and_then(|expr| {
-                        let result =
-                            engine::evaluate_promql_query(&expr, grid, &source, &context).map_err(model::Failure::from)?;
+                        let result = engine::evaluate_promql_query(&expr, grid, &source, &context)
+                            .map_err(model::Failure::from)?;
                         budget.check_sample_limit()?;
                         account.reserve_memory_for_query_result(budget.used_bytes())?;
                         Ok(result.value)

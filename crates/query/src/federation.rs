@@ -253,8 +253,9 @@ impl ShardReader for Federation {
         if regions.1.is_empty() {
             return self.local_reader.shards_for_selector(tenant, matchers, range);
         }
-        let candidates =
-            (0..).zip(&regions.1).filter(|(_, region)| region.may_have_matching_series(tenant, matchers, range));
+        let candidates = (0..)
+            .zip(&regions.1)
+            .filter(|(_, region)| region.may_have_matching_series(tenant, matchers, range));
         candidates.map(|(index, _)| ShardId(index)).collect()
     }
 

@@ -204,7 +204,10 @@ impl Frontend {
 
     /// Returns a frontend over all regions that uses the permits of global rules.
     pub fn frontend_for_global_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { is_for_global_rules: true, ..self.with_shard_reader(federation).with_high_priority_for_rule_queries() }
+        Self {
+            is_for_global_rules: true,
+            ..self.with_shard_reader(federation).with_high_priority_for_rule_queries()
+        }
     }
 
     /// Returns a query frontend for rules that read only this region. An expression may select this

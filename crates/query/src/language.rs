@@ -8,7 +8,10 @@ impl Frontend {
     /// Returns every PromQL function, and whether it is enabled.
     pub fn promql_function_features(&self) -> Vec<(&'static str, bool)> {
         let experimental = self.config().parser.experimental_functions;
-        promql::functions::all_promql_functions().iter().map(|f| (f.name, !f.experimental || experimental)).collect()
+        promql::functions::all_promql_functions()
+            .iter()
+            .map(|f| (f.name, !f.experimental || experimental))
+            .collect()
     }
 
     /// Returns every operator (including those of matchers and `@`) and aggregation, and whether it

@@ -242,12 +242,14 @@ mod tests {
         );
 
         let step = expected_duration_expr_ast_json("step", &null, &null, false);
-        let sum = expected_duration_expr_ast_json("+", &step, &expected_number_literal_ast_json("60", true), false);
+        let sum =
+            expected_duration_expr_ast_json("+", &step, &expected_number_literal_ast_json("60", true), false);
         assert_promql_syntax_tree_json(
             "x[step() + 1m] anchored",
             &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})),
         );
-        let wrapped = expected_duration_expr_ast_json("+", &null, &expected_number_literal_ast_json("5", false), true);
+        let wrapped =
+            expected_duration_expr_ast_json("+", &null, &expected_number_literal_ast_json("5", false), true);
         assert_promql_syntax_tree_json(
             "x offset -(5)",
             &expected_selector_ast_json(

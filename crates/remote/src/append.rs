@@ -44,8 +44,9 @@ pub(crate) fn encode_batch_for_remote_write_queue(
     let mut untracked = Vec::new();
     // If a scrape has the same series as the target's previous scrape, reuse the numbers that
     // identify them in the remote write queue, without hashing their labels.
-    let cached_numbers =
-        batch.scrape.map_or(Vec::new(), |mark| table.series_numbers_if_same_as_last_scrape(mark.target, batch));
+    let cached_numbers = batch
+        .scrape
+        .map_or(Vec::new(), |mark| table.series_numbers_if_same_as_last_scrape(mark.target, batch));
     for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
         let samples = range(&batch_series.samples);
@@ -178,11 +179,14 @@ mod tests {
                 ..shared.clone()
             };
 
-            cache_hits += usize::from(!tables[0].series_numbers_if_same_as_last_scrape(mark.target, &shared).is_empty());
+            cache_hits += usize::from(
+                !tables[0].series_numbers_if_same_as_last_scrape(mark.target, &shared).is_empty(),
+            );
             assert!(tables[1].series_numbers_if_same_as_last_scrape(mark.target, &unshared).is_empty());
             let [cached_record, uncached_record] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
                 let mut writer = Writer::default();
-                let outcome = encode_batch_for_remote_write_queue(batch, &mut tables[table], segment, &mut writer);
+                let outcome =
+                    encode_batch_for_remote_write_queue(batch, &mut tables[table], segment, &mut writer);
                 (writer.out, outcome.samples, outcome.report.written)
             });
             assert_eq!(cached_record, uncached_record);

@@ -115,7 +115,10 @@ impl Journal {
         // them; see [`Journal::remove_sent_segments`].
         let recent_segments: Vec<u64> =
             segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
-        let table = SeriesTable::new(last_scrape::read_last_scrapes_from_remote_write_queue(&limits.dir, &recent_segments)?);
+        let table = SeriesTable::new(last_scrape::read_last_scrapes_from_remote_write_queue(
+            &limits.dir,
+            &recent_segments,
+        )?);
 
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
@@ -176,7 +179,12 @@ impl Journal {
             let mut writer = Writer::with_reserved_header_bytes(RECORD_HEADER_BYTES);
             writer.write_item(&Item::Received(now));
             let empty_len = writer.out.len();
-            let outcome = encode_batch_for_remote_write_queue(batch, &mut self.table, end.position.segment, &mut writer);
+            let outcome = encode_batch_for_remote_write_queue(
+                batch,
+                &mut self.table,
+                end.position.segment,
+                &mut writer,
+            );
             if writer.out.len() > empty_len {
                 segment::write_record_header(&mut writer.out, end.samples, outcome.samples);
                 records.extend_from_slice(&writer.out);

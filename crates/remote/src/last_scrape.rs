@@ -26,7 +26,10 @@ pub(crate) struct LastScrape {
 
 /// Reads the last scrape of each target from `segments`, which must be in ascending order. Records
 /// that cannot be decoded are skipped.
-pub(crate) fn read_last_scrapes_from_remote_write_queue(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
+pub(crate) fn read_last_scrapes_from_remote_write_queue(
+    dir: &Path,
+    segments: &[u64],
+) -> io::Result<HashMap<u64, LastScrape>> {
     let mut targets: HashMap<u64, LastScrape> = HashMap::new();
     for number in segments {
         let file = File::open(segment::queue_segment_file_path(dir, *number))?;

@@ -163,7 +163,9 @@ impl RemoteWriter {
         std::fs::create_dir_all(&self.limits.dir)?;
         let names = || destinations.iter().map(|destination| destination.settings.name.as_str());
         cursor::remove_cursor_files_except(&self.limits.dir, names())?;
-        let load_cursor = |name: &str| cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, name));
+        let load_cursor = |name: &str| {
+            cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, name))
+        };
 
         let end = match &running.end {
             Some(end) => end.clone(),
@@ -192,7 +194,10 @@ impl RemoteWriter {
                 None => {
                     let end = *end.borrow();
                     let mark = QueueMark { position: end.position, samples: end.samples };
-                    cursor::store_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, &name), mark)?;
+                    cursor::store_cursor_file(
+                        &cursor::remote_write_cursor_file_path(&self.limits.dir, &name),
+                        mark,
+                    )?;
                     mark
                 }
             };

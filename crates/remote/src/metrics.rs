@@ -241,7 +241,11 @@ impl EndpointMetrics {
         self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
     }
 
-    fn increment_counters_per_data_type(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
+    fn increment_counters_per_data_type(
+        &self,
+        families: &[Family<EndpointLabels, Counter>],
+        counts: CountsByKind,
+    ) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.labels).inc_by(count);
         }

@@ -144,9 +144,11 @@ impl SendOrder {
         for (node, name) in members {
             let peer = self.peer_states.entry(node).or_default();
             peer.name = name;
-            if let Some(request) =
-                peer.request_remote_write_queue_status(&self.peers, node, &self.sender.destination.settings.name)
-            {
+            if let Some(request) = peer.request_remote_write_queue_status(
+                &self.peers,
+                node,
+                &self.sender.destination.settings.name,
+            ) {
                 requests.spawn(request);
             }
         }
@@ -165,10 +167,9 @@ impl SendOrder {
     /// wait for it. Only samples that arrived out of order can cause such a cycle.
     fn must_break_wait_cycle(&self, first: &RecordSummary) -> bool {
         let blockers_of = |record: &RecordSummary, except: NodeId| -> Vec<NodeId> {
-            let others = self
-                .peer_states
-                .iter()
-                .filter(|(node, peer)| **node != except && peer.blocks_sending_of_remote_write_record(record));
+            let others = self.peer_states.iter().filter(|(node, peer)| {
+                **node != except && peer.blocks_sending_of_remote_write_record(record)
+            });
             others.map(|(node, _)| *node).collect()
         };
 

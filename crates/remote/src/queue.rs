@@ -303,7 +303,8 @@ impl Queue {
                 }
             }
 
-            let relabeled = apply_relabel_rules(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
+            let relabeled =
+                apply_relabel_rules(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
             let relabeled = relabeled.filter(|labels| !labels.is_empty());
             let hash = relabeled.as_ref().map_or(0, |labels| labels.hash128() as u64);
             let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));

@@ -26,18 +26,21 @@ impl Reader {
         loop {
             let file = match self.file.take() {
                 Some(file) => file,
-                None => match File::open(segment::queue_segment_file_path(&self.dir, self.position.segment)) {
-                    Ok(file) => file,
-                    // The segment was deleted because of the size or age limit, or after it had
-                    // been sent to all endpoints.
-                    Err(error)
-                        if error.kind() == io::ErrorKind::NotFound && self.position.segment < end.segment =>
-                    {
-                        self.advance_to_next_segment(end)?;
-                        continue;
+                None => {
+                    match File::open(segment::queue_segment_file_path(&self.dir, self.position.segment)) {
+                        Ok(file) => file,
+                        // The segment was deleted because of the size or age limit, or after it had
+                        // been sent to all endpoints.
+                        Err(error)
+                            if error.kind() == io::ErrorKind::NotFound
+                                && self.position.segment < end.segment =>
+                        {
+                            self.advance_to_next_segment(end)?;
+                            continue;
+                        }
+                        Err(error) => return Err(error),
                     }
-                    Err(error) => return Err(error),
-                },
+                }
             };
 
             let is_last = self.position.segment >= end.segment;

@@ -184,7 +184,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         create_segment_file(dir.path(), 3, 77).unwrap();
         assert_eq!(list_segment_numbers(dir.path()).unwrap(), [3]);
-        let file = File::options().read(true).write(true).open(queue_segment_file_path(dir.path(), 3)).unwrap();
+        let file =
+            File::options().read(true).write(true).open(queue_segment_file_path(dir.path(), 3)).unwrap();
         assert_eq!(read_segment_creation_time(&file).unwrap(), 77);
 
         let long = vec![9; 2 * CHUNK_BYTES as usize];

@@ -98,8 +98,9 @@ impl Sender {
     /// Checks whether the endpoint accepts requests, by sending an empty one.
     pub(crate) async fn probe_endpoint(&self) -> bool {
         let version = self.destination.settings.version;
-        let body =
-            snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request()).unwrap_or_default().into();
+        let body = snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request())
+            .unwrap_or_default()
+            .into();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
@@ -257,7 +258,8 @@ fn format_request(body: &[u8], version: Version) -> String {
     let tenant = TenantId::anonymous();
     let batch = match version {
         Version::V1 => decode_remote_write_v1(body.to_vec(), tenant),
-        Version::V2 => decode_remote_write_v2(body, tenant, &RequestLimits::default(), false).map(|decoded| decoded.batch),
+        Version::V2 => decode_remote_write_v2(body, tenant, &RequestLimits::default(), false)
+            .map(|decoded| decoded.batch),
     };
     let batch = match batch {
         Ok(batch) => batch,

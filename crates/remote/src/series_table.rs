@@ -313,6 +313,10 @@ mod tests {
         assert_eq!(table.len(), 2, "one series is in a newer segment, the other in a target's last scrape");
         table.remove_unused_series_and_targets(3, TARGET_EXPIRY_MS + 1);
         assert_eq!(table.len(), 0);
-        assert!(assign_series_numbers_to_metric_names(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
+        assert!(
+            assign_series_numbers_to_metric_names(&mut table, &["c", "d"])
+                .iter()
+                .all(|number| numbers.contains(number))
+        );
     }
 }

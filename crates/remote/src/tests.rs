@@ -41,7 +41,9 @@ impl Transport for MockEndpoint {
             let tenant = TenantId::anonymous();
             let batch = match request.version {
                 Version::V1 => decode_remote_write_v1(body, tenant).unwrap(),
-                Version::V2 => decode_remote_write_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch,
+                Version::V2 => {
+                    decode_remote_write_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch
+                }
             };
             written[0] = batch.samples.len() as u64;
             let mut accepted = self.accepted.lock();

@@ -419,7 +419,10 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             let group = leader.as_ref().unwrap().group.clone();
             let entry = leader.unwrap().shard.build_retention_floor_entry(steps, START_MS);
             group.wake_and_confirm_quorum().await.unwrap();
-            group.propose_entry_immediately_or_fail(entry.into(), group.leader_term().unwrap()).await.unwrap();
+            group
+                .propose_entry_immediately_or_fail(entry.into(), group.leader_term().unwrap())
+                .await
+                .unwrap();
 
             // Until the divergence is detected, reads on the node with the diverged replica may
             // return wrong values or fail.
@@ -535,7 +538,10 @@ fn one_node_grows_to_three_with_its_history() {
         nodes.remove(0).simulate_kill().await;
         for shard in &shards {
             write_test_batch_with_retry(&nodes[0], *shard, 20, step).await;
-            assert_eq!(read_shard_samples_with_retry(&nodes[1], *shard).await, expected_samples(20, step + 1));
+            assert_eq!(
+                read_shard_samples_with_retry(&nodes[1], *shard).await,
+                expected_samples(20, step + 1)
+            );
         }
 
         for node in nodes {

@@ -11,7 +11,11 @@ use crate::raft::types::RaftVote;
 use crate::raft::wire::{Message, RaftResponse};
 
 /// Asserts that, if `data` decodes, the value's encoding is stable across another round trip.
-fn assert_encoding_is_stable_after_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
+fn assert_encoding_is_stable_after_round_trip<T>(
+    data: &[u8],
+    decode: impl Fn(&[u8]) -> Option<T>,
+    encode: impl Fn(T) -> Vec<u8>,
+) {
     let Some(value) = decode(data) else { return };
     let bytes = encode(value);
     let decoded = decode(&bytes).unwrap_or_else(|| panic!("the encoded value must decode: {bytes:02x?}"));
@@ -22,13 +26,27 @@ fn assert_encoding_is_stable_after_round_trip<T>(data: &[u8], decode: impl Fn(&[
 /// decodes. Panics on a defect.
 pub fn assert_decodable_messages_round_trip(data: &[u8]) {
     let copy = |data: &[u8]| Bytes::copy_from_slice(data);
-    assert_encoding_is_stable_after_round_trip(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
-    assert_encoding_is_stable_after_round_trip(data, |data| RaftResponse::decode(copy(data)).ok(), |response| response.encode());
+    assert_encoding_is_stable_after_round_trip(
+        data,
+        |data| Message::decode(copy(data)).ok(),
+        |message| message.encode().to_vec(),
+    );
+    assert_encoding_is_stable_after_round_trip(
+        data,
+        |data| RaftResponse::decode(copy(data)).ok(),
+        |response| response.encode(),
+    );
     assert_encoding_is_stable_after_round_trip(data, Command::decode, |command| command.encode());
-    assert_encoding_is_stable_after_round_trip(data, decode_membership, |membership| encode_membership(&membership));
+    assert_encoding_is_stable_after_round_trip(data, decode_membership, |membership| {
+        encode_membership(&membership)
+    });
     assert_encoding_is_stable_after_round_trip(data, AppliedMark::decode, |mark| mark.encode());
     assert_encoding_is_stable_after_round_trip(data, Member::decode, |member| member.encode());
-    assert_encoding_is_stable_after_round_trip(data, |data| Request::decode(data).ok(), |request| request.encode());
+    assert_encoding_is_stable_after_round_trip(
+        data,
+        |data| Request::decode(data).ok(),
+        |request| request.encode(),
+    );
     assert_encoding_is_stable_after_round_trip(data, Response::decode, |reply| reply.encode());
 
     let mut status = storage::StatusSum::default();

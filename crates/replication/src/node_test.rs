@@ -86,7 +86,10 @@ pub(crate) fn build_test_write_batch(series: std::ops::Range<usize>, step: i64) 
         let labels = series_labels(n);
         let key = topology::placement_key(&TenantId::anonymous(), &labels);
         batch.series.push(ShardSeries::New { labels, key });
-        batch.samples.push(Sample { timestamp: START_MS + step * 1000, value: test_sample_value_for_series_and_step(n, step) });
+        batch.samples.push(Sample {
+            timestamp: START_MS + step * 1000,
+            value: test_sample_value_for_series_and_step(n, step),
+        });
         batch.ends.push((batch.samples.len() as u32, 0));
     }
     Arc::new(batch)
@@ -140,7 +143,11 @@ pub(crate) fn read_and_verify_snapshot_samples(source: &dyn model::seam::SeriesS
         let n: usize = data.labels.get("n").unwrap().parse().unwrap();
         for (timestamp, actual) in data.timestamps.iter().zip(&data.values) {
             let step = (timestamp - START_MS) / 1000;
-            assert_eq!(actual.to_bits(), test_sample_value_for_series_and_step(n, step).to_bits(), "series {n} step {step}");
+            assert_eq!(
+                actual.to_bits(),
+                test_sample_value_for_series_and_step(n, step).to_bits(),
+                "series {n} step {step}"
+            );
             found.push((n, step));
         }
     }

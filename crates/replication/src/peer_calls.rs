@@ -202,7 +202,9 @@ impl PeerCalls for Peers {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
-        Box::pin(async move { Ok(Self::send_cluster_management_request_to_address(self, address, body, timeout).await?.1) })
+        Box::pin(async move {
+            Ok(Self::send_cluster_management_request_to_address(self, address, body, timeout).await?.1)
+        })
     }
 
     fn fetch_snapshot(

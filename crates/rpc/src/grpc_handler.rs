@@ -191,8 +191,10 @@ impl GrpcHandler {
         replica: Option<wire::Replica>,
     ) -> Result<Arc<dyn SeriesSource>, Status> {
         let replica = replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
-        let source =
-            self.service.wait_for_replica(ShardId(replica.shard), decode_replica_freshness_requirement(&replica)).await;
+        let source = self
+            .service
+            .wait_for_replica(ShardId(replica.shard), decode_replica_freshness_requirement(&replica))
+            .await;
         source.map_err(|failure| status::to_grpc_status(&failure))
     }
 }
@@ -372,7 +374,9 @@ fn dispatch_peer_rpc<'a>(
                 Ok(wire::Kind::Raft) => {
                     service.handle_raft_message(peer.node, group, body).await.map(Bytes::from)
                 }
-                Ok(wire::Kind::Write) => handle_shard_write_rpc(service, peer, group, &body, origin, timeout).await,
+                Ok(wire::Kind::Write) => {
+                    handle_shard_write_rpc(service, peer, group, &body, origin, timeout).await
+                }
                 Ok(wire::Kind::ReadIndex) => handle_raft_read_index_rpc(service, body).await,
                 Ok(wire::Kind::Unknown) | Err(_) => {
                     Err(Failure::new(Code::Unimplemented, "unsupported call type"))

@@ -75,7 +75,9 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
 
     let welcome = receive_handshake_response(stream).await?;
     if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
-        return Err(handshake_rejection_error("it does not know the cluster's secret (--cluster.secret-file)"));
+        return Err(handshake_rejection_error(
+            "it does not know the cluster's secret (--cluster.secret-file)",
+        ));
     }
     Ok(peer)
 }
@@ -122,8 +124,11 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
 
     let proofs = receive_handshake_message(stream).await?;
     let keys = secret.valid_keys();
-    let Some(key) = find_secret_that_verifies_handshake_hmac(&keys, b"caller", &hello, &challenge, &proofs) else {
-        return Err(handshake_rejection_error("the caller does not know the cluster's secret (--cluster.secret-file)"));
+    let Some(key) = find_secret_that_verifies_handshake_hmac(&keys, b"caller", &hello, &challenge, &proofs)
+    else {
+        return Err(handshake_rejection_error(
+            "the caller does not know the cluster's secret (--cluster.secret-file)",
+        ));
     };
 
     let mut message = vec![STATUS_OK];
@@ -138,7 +143,11 @@ fn handshake_rejection_error(reason: impl Into<String>) -> HandshakeError {
 
 /// Checks the peer's wire version, cluster name and cluster id. None of these checks needs the
 /// secret.
-fn check_peer_protocol_version_and_cluster(local: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
+fn check_peer_protocol_version_and_cluster(
+    local: &Identity,
+    version: u16,
+    peer: &Identity,
+) -> Result<(), HandshakeError> {
     if version > WIRE_VERSION {
         return Err(handshake_rejection_error(format!(
             "node {} uses peer protocol version {version}, node {} supports up to {WIRE_VERSION}: upgrade that node first",

@@ -10,7 +10,7 @@
 //! | secure connections | [`Security`]: a [`Secret`] and [`Tls`], both reloaded when their files change |
 //! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::remove_peer`], and one method per request |
 //! | read a remote replica | [`RemoteReplica`], a blocking `SeriesSource` |
-//! | serve peers | [`serve()`] with a [`PeerService`] |
+//! | serve peers | [`start_peer_rpc_server`] with a [`PeerService`] |
 //!
 //! Two nodes have three connections in each direction, opened on demand ([`Lane`]). *Control*
 //! carries heartbeats, votes and other traffic that must never wait, and runs on Raft's runtime.

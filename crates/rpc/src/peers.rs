@@ -267,7 +267,8 @@ impl Peers {
             origin,
         };
         let response = self.send_rpc_over_peer_connection(node, Lane::Request, call).await?;
-        report::decode_shard_write_response(&response).map_err(|error| self.malformed_response_error(node, error))
+        report::decode_shard_write_response(&response)
+            .map_err(|error| self.malformed_response_error(node, error))
     }
 
     /// Requests read indexes for `shards` from `node`, their presumed leader. The results are in
@@ -313,9 +314,10 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
         let request = wire::FragmentRequest { fragment };
-        let parts = self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
-            client.fragment(request).await
-        });
+        let parts =
+            self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+                client.fragment(request).await
+            });
         let mut parts = parts.await?;
 
         let mut partial = Vec::new();
@@ -381,9 +383,10 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Snapshot, PeerError> {
         let request = wire::SnapshotRequest { descriptor };
-        let parts = self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
-            client.snapshot(request).await
-        });
+        let parts =
+            self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+                client.snapshot(request).await
+            });
         Ok(Snapshot {
             parts: parts.await?,
             next_part_number: 0,

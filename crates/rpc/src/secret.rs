@@ -194,8 +194,14 @@ mod tests {
     #[test]
     fn only_an_empty_line_separates_cluster_secrets() {
         let single_secret = Secret::new(b"  a secret of 16+ bytes\n").unwrap();
-        assert_eq!(ids_of_valid_secrets(&single_secret), ids_of_valid_secrets(&Secret::new(b"a secret of 16+ bytes").unwrap()));
-        assert_eq!(ids_of_valid_secrets(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
+        assert_eq!(
+            ids_of_valid_secrets(&single_secret),
+            ids_of_valid_secrets(&Secret::new(b"a secret of 16+ bytes").unwrap())
+        );
+        assert_eq!(
+            ids_of_valid_secrets(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(),
+            1
+        );
 
         let two_secrets = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
         assert_eq!(

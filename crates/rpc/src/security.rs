@@ -177,8 +177,8 @@ fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
     for ca in read_certificates(&files.ca)? {
         roots.add(ca).map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
     }
-    let expires_at =
-        earliest_certificate_expiry(&chain).map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
+    let expires_at = earliest_certificate_expiry(&chain)
+        .map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
 
     let roots = Arc::new(roots);
     let provider = || Arc::new(rustls::crypto::aws_lc_rs::default_provider());

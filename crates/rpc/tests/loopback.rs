@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common::{
-    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, build_in_memory_test_series, peer_security_without_tls,
-    start_node_pair,
+    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, build_in_memory_test_series,
+    peer_security_without_tls, start_node_pair,
 };
 use model::seam::{
     QueryBudget, SelectRequest, SeriesData, SeriesSource, ShardBatch, ShardSeries, ShardWriteError,
@@ -71,11 +71,17 @@ async fn every_kind_of_peer_rpc_gets_its_response() {
             && large.iter().enumerate().all(|(index, byte)| *byte == index as u8)
     );
     assert_eq!(
-        a.peers.send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        a.peers
+            .send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT)
+            .await
+            .unwrap(),
         "1 status"
     );
-    let (identity, response) =
-        a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT).await.unwrap();
+    let (identity, response) = a
+        .peers
+        .send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!((identity, &*response), ((**b.identity.load()).clone(), &b"1 join"[..]));
 
     let unknown = a.peers.send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT).await;
@@ -391,7 +397,10 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
     // The removed node may still send requests to the meta group, so that it can learn why it is
     // rejected.
     assert_eq!(
-        a.peers.send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        a.peers
+            .send_cluster_management_request(b.id(), Bytes::from_static(b"status"), TIMEOUT)
+            .await
+            .unwrap(),
         "1 status"
     );
 
@@ -436,7 +445,8 @@ async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() 
     let [a, b] = &nodes[..] else { unreachable!("two nodes") };
     a.add_peer(b);
 
-    let connect = || a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
+    let connect =
+        || a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
     connect().await.unwrap();
     for texts in [[format!("{old}\n{new}"), old.to_owned()], [format!("{old}\n{new}"), new.to_owned()]] {
         for (n, text) in [1, 2].into_iter().zip(texts) {

@@ -134,7 +134,10 @@ impl RulerMembership {
 }
 
 /// Returns the key and value with which `node` publishes the groups that it has loaded.
-pub(crate) fn encode_loaded_rule_groups_of_node(node: u64, groups: impl Iterator<Item = u128>) -> (String, Vec<u8>) {
+pub(crate) fn encode_loaded_rule_groups_of_node(
+    node: u64,
+    groups: impl Iterator<Item = u128>,
+) -> (String, Vec<u8>) {
     let mut groups: Vec<u64> = groups.map(|group| group as u64).collect();
     groups.sort_unstable();
     (format!("{NODE_GROUPS_PREFIX}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())

@@ -86,9 +86,9 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
 
 /// Returns whether `reader` may select a series that `writer` writes.
 pub(crate) fn may_read_output_of_rule(reader: &Rule, writer: &Rule) -> bool {
-    series_read_by_rule(reader)
-        .iter()
-        .any(|input| series_written_by_rule(writer).into_iter().any(|output| input.may_match_rule_output(output)))
+    series_read_by_rule(reader).iter().any(|input| {
+        series_written_by_rule(writer).into_iter().any(|output| input.may_match_rule_output(output))
+    })
 }
 
 fn series_written_by_rule(rule: &Rule) -> Vec<Output<'_>> {

@@ -184,7 +184,14 @@ pub fn evaluate_rule(
         },
         RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
             let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
-            let new_alerts = build_pending_alerts_from_query_result(rule, annotations, result, timing, template_env, &functions);
+            let new_alerts = build_pending_alerts_from_query_result(
+                rule,
+                annotations,
+                result,
+                timing,
+                template_env,
+                &functions,
+            );
             let missing_queries = functions.into_unresolved_template_queries();
             if !missing_queries.is_empty() {
                 return Step::NeedsQueries(missing_queries);

@@ -29,7 +29,11 @@ fn parse_labels(text: &str) -> Labels {
 impl Fixture {
     fn new(rule: &str) -> Self {
         let state = RuleState { restored: true, ..RuleState::default() };
-        Self { group: build_group_with_one_rule(rule, 0), state, template_env: TemplateEnvironment::default() }
+        Self {
+            group: build_group_with_one_rule(rule, 0),
+            state,
+            template_env: TemplateEnvironment::default(),
+        }
     }
 
     fn evaluate_rule_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
@@ -179,7 +183,10 @@ fn longer_for_duration_makes_a_firing_alert_pending_again() {
     fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
     fixture.evaluate_rule_and_format_outcome(2, &[("up", 1.0)]);
 
-    let old = std::mem::replace(&mut fixture.group, build_group_with_one_rule("alert: A, expr: up > 0, for: 5m", 0));
+    let old = std::mem::replace(
+        &mut fixture.group,
+        build_group_with_one_rule("alert: A, expr: up > 0, for: 5m", 0),
+    );
     let before = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
     fixture.state = before.carry_rule_state_over_reload(&old, &fixture.group).rules.remove(0);
     fixture.evaluate_rule_and_format_outcome(3, &[("up", 1.0)]);
@@ -220,7 +227,13 @@ fn alert_pending_time_is_restored_after_a_restart_excluding_the_downtime() {
 
         let last = parse_labels(r#"ALERTS_FOR_STATE{alertname="A",i="1",s="p",t="1"}"#);
         let last_samples = [(last, down_at * MINUTE, (active_since * 60) as f64)];
-        restore_pending_alert_start_times(&fixture.group.rules[0], &mut fixture.state, now * MINUTE, grace, &last_samples);
+        restore_pending_alert_start_times(
+            &fixture.group.rules[0],
+            &mut fixture.state,
+            now * MINUTE,
+            grace,
+            &last_samples,
+        );
         assert!(fixture.state.restored);
         assert_eq!(fixture.state.alerts.values().next().unwrap().active_at, expected * MINUTE);
     };
@@ -235,5 +248,7 @@ fn alert_pending_time_is_restored_after_a_restart_excluding_the_downtime() {
     check("30m", 125, 100, 130, 110);
     // If `for` is shorter than the grace period, the alert's pending time restarts from zero.
     check("5m", 102, 100, 130, 130);
-    assert!(alerts_for_state_matchers(&build_group_with_one_rule("record: a, expr: up", 0).rules[0]).is_none());
+    assert!(
+        alerts_for_state_matchers(&build_group_with_one_rule("record: a, expr: up", 0).rules[0]).is_none()
+    );
 }

@@ -157,8 +157,11 @@ fn decode_rule_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
             "labels" => group.labels = decoder.decode_string_map(value),
             "rules" => {
                 let rules = decoder.list_items(value, "[]rulefmt.Rule");
-                group.rules =
-                    rules.iter().filter(is_non_null_yaml_node).map(|rule| decode_rule_spec(decoder, rule)).collect();
+                group.rules = rules
+                    .iter()
+                    .filter(is_non_null_yaml_node)
+                    .map(|rule| decode_rule_spec(decoder, rule))
+                    .collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -271,7 +274,10 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
         for (kind, texts) in [("label", &rule.labels), ("annotation", &rule.annotations)] {
             for (name, text) in texts {
                 if let Err(error) = templates::TemplateText::new(&rule.alert, text) {
-                    errors.push((vec![rule_position], format!("{kind} {}: {error}", golang::quote_go_string(name))));
+                    errors.push((
+                        vec![rule_position],
+                        format!("{kind} {}: {error}", golang::quote_go_string(name)),
+                    ));
                 }
             }
         }
@@ -341,7 +347,8 @@ groups:
 
     #[test]
     fn rule_file_error_messages_match_promtool() {
-        let check = |text: &str, expected: &[&str]| assert_eq!(rule_file_parse_errors(text), expected, "{text}");
+        let check =
+            |text: &str, expected: &[&str]| assert_eq!(rule_file_parse_errors(text), expected, "{text}");
         check(
             "groups: x",
             &["yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup"],

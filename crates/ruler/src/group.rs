@@ -544,7 +544,13 @@ impl RunningGroup {
                     }
                 }
             }
-            restore_pending_alert_start_times(rule, &mut rule_state.lock().0, now, settings.grace_period, &last_samples);
+            restore_pending_alert_start_times(
+                rule,
+                &mut rule_state.lock().0,
+                now,
+                settings.grace_period,
+                &last_samples,
+            );
         }
     }
 

@@ -162,7 +162,9 @@ impl Fixture {
     fn take_written_samples(&self) -> Vec<String> {
         let batches = self.sink.take_batches();
         let floats = batches.iter().flat_map(RecordingSink::float_samples);
-        floats.map(|(labels, at, value)| format!("{}={value}@{}", format_series_as_promql(&labels), at / 1000)).collect()
+        floats
+            .map(|(labels, at, value)| format!("{}={value}@{}", format_series_as_promql(&labels), at / 1000))
+            .collect()
     }
 }
 
@@ -217,7 +219,8 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
             r#"{alertname="A", exported_exported_tenant="c", exported_tenant="b", tenant="a"}"#,
         ),
     ] {
-        let group = parse_test_rule_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
+        let group =
+            parse_test_rule_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
         let group = group.with_tenant(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
         fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
@@ -252,11 +255,17 @@ async fn rule_query_with_unavailable_data_is_retried_until_the_deadline() {
 async fn reload_keeps_unchanged_rule_groups_and_marks_series_of_removed_rules_stale() {
     let fixture = new_rule_manager_fixture();
     let rules = "  - {record: r, expr: up}\n";
-    fixture.manager.replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default()).await;
+    fixture
+        .manager
+        .replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default())
+        .await;
     assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
 
     let before = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
-    fixture.manager.replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default()).await;
+    fixture
+        .manager
+        .replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default())
+        .await;
     assert!(
         Arc::ptr_eq(&before, &fixture.manager.running_groups_for_tests()[0]),
         "an unchanged group keeps running"

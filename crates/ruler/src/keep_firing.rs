@@ -48,17 +48,19 @@ impl RunningGroup {
     /// `last_eval_time`.
     pub(crate) fn read_keep_firing_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
-        for (index, prefix) in
-            alert_record_key_prefix_per_rule(&self.group, &keep_firing_alerts_key_prefix(&self.group), |rule| {
-                rule.keep_firing_for() > 0
-            })
-        {
+        for (index, prefix) in alert_record_key_prefix_per_rule(
+            &self.group,
+            &keep_firing_alerts_key_prefix(&self.group),
+            |rule| rule.keep_firing_for() > 0,
+        ) {
             let records = self.shared.coordination.list_prefix(&prefix).unwrap_or_else(|error| {
                 tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
                 Vec::new()
             });
 
-            let views = records.iter().filter_map(|(_, value)| wire::decode_versioned_rule_status::<AlertView>(value));
+            let views = records
+                .iter()
+                .filter_map(|(_, value)| wire::decode_versioned_rule_status::<AlertView>(value));
             for view in views.filter(|view| view.keep_firing_since <= Some(last_eval_time)) {
                 let AlertView { labels, annotations, state, active_at, keep_firing_since, value } = view;
                 let fired_at = Some(
@@ -87,26 +89,34 @@ impl RunningGroup {
     /// keeps firing.
     pub(crate) async fn record_keep_firing_alerts(&self) {
         let mut records = BTreeMap::new();
-        for (index, prefix) in
-            alert_record_key_prefix_per_rule(&self.group, &keep_firing_alerts_key_prefix(&self.group), |rule| {
-                rule.keep_firing_for() > 0
-            })
-        {
+        for (index, prefix) in alert_record_key_prefix_per_rule(
+            &self.group,
+            &keep_firing_alerts_key_prefix(&self.group),
+            |rule| rule.keep_firing_for() > 0,
+        ) {
             let rule = self.rules[index].lock();
             for (labels, alert) in &rule.0.alerts {
                 if alert.state == AlertState::Firing && alert.keep_firing_since.is_some() {
                     let key = format!("{prefix}{:032x}", labels.hash128());
-                    records.insert(key, wire::encode_versioned_rule_status(&AlertView::from_alert(labels, alert)));
+                    records.insert(
+                        key,
+                        wire::encode_versioned_rule_status(&AlertView::from_alert(labels, alert)),
+                    );
                 }
             }
         }
-        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), records, <[u8]>::eq).await;
+        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), records, <[u8]>::eq)
+            .await;
     }
 
     /// Deletes the `keep_firing_for` records of a removed group.
     pub(crate) async fn delete_keep_firing_records(&self) {
-        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), BTreeMap::new(), <[u8]>::eq)
-            .await;
+        self.replace_stored_alert_records(
+            &keep_firing_alerts_key_prefix(&self.group),
+            BTreeMap::new(),
+            <[u8]>::eq,
+        )
+        .await;
     }
 
     /// Replaces the alert records under the key `prefix` in the coordination store with `records`.

@@ -83,7 +83,8 @@ pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
 pub use manager::{LoadError, Manager, load_rule_groups_from_text};
 pub use restore::{
-    GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_pending_alert_start_times,
+    GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, alerts_for_state_matchers,
+    restore_pending_alert_start_times,
 };
 pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, to_instant_vector};

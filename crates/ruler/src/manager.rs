@@ -16,7 +16,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Progress, RulerMembership, encode_loaded_rule_groups_of_node, rule_group_progress_key};
+use crate::assignment::{
+    Progress, RulerMembership, encode_loaded_rule_groups_of_node, rule_group_progress_key,
+};
 use crate::global::{GlobalRecordingRules, key_of_all_regions_evaluated_marker};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
@@ -166,7 +168,11 @@ impl Manager {
     /// Makes `groups` the running rule groups in one step, so that readers never see a partial
     /// list. Returns the removed groups, and for each changed group a signal that its new version
     /// has started.
-    fn swap_running_rule_groups(&self, groups: Vec<Group>, has_applied_before: bool) -> (Groups, Vec<StartSignal>) {
+    fn swap_running_rule_groups(
+        &self,
+        groups: Vec<Group>,
+        has_applied_before: bool,
+    ) -> (Groups, Vec<StartSignal>) {
         let mut running = self.groups.lock();
         let mut previous = std::mem::take(&mut *running);
         let mut replacements = Vec::new();
@@ -247,7 +253,8 @@ impl Manager {
     /// Returns whether a global (multi-region) rule group was evaluated recently, and its alerting
     /// rules could read the data of all their regions.
     pub fn has_global_rule_group_read_all_regions(&self, group: &Group) -> Result<bool, Failure> {
-        let is_recent = self.was_rule_group_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
+        let is_recent =
+            self.was_rule_group_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
         Ok(is_recent && self.shared.coordination.get(&key_of_all_regions_evaluated_marker(group))?.is_some())
     }
 
@@ -280,8 +287,9 @@ impl Manager {
                 tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_rule_group_statuses(peer)).await;
             let timeout_error =
                 |_| Err(Failure::unavailable(format!("no response within {PEER_TIMEOUT:?}"), PEER_TIMEOUT));
-            let groups =
-                response.unwrap_or_else(timeout_error).map(|bytes| wire::decode_versioned_rule_status::<Vec<GroupView>>(&bytes));
+            let groups = response
+                .unwrap_or_else(timeout_error)
+                .map(|bytes| wire::decode_versioned_rule_status::<Vec<GroupView>>(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
                 Ok(None) => Err("the response has an unsupported version".to_owned()),
@@ -381,7 +389,8 @@ async fn run_group_assignment_sync(
 
 async fn sync_group_assignment(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
     if let Some(own_groups) = own_groups {
-        let key = encode_loaded_rule_groups_of_node(shared.coordination.local_peer().node, std::iter::empty()).0;
+        let key =
+            encode_loaded_rule_groups_of_node(shared.coordination.local_peer().node, std::iter::empty()).0;
         let stored = shared.coordination.get(&key)?;
         if stored.as_ref() != Some(&own_groups) {
             shared.coordination.compare_and_set(key, stored, Some(own_groups)).await?;

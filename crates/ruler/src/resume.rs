@@ -175,7 +175,9 @@ impl RunningGroup {
     pub(crate) async fn retry_restoring_firing_alerts(&self) {
         let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
         // A read error is not logged again here; it was logged when this node took the group over.
-        let Ok(alert_samples) = self.read_last_samples_of_alerts_series(last_eval_time, 0).await else { return };
+        let Ok(alert_samples) = self.read_last_samples_of_alerts_series(last_eval_time, 0).await else {
+            return;
+        };
         self.group_state.lock().0.unread_eval_time = None;
 
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
@@ -246,7 +248,10 @@ pub(crate) fn stored_alerts_produced_only_by_rule(
 ) -> impl Iterator<Item = Labels> {
     let is_own = move |labels: &Labels, eval_time: i64| {
         group.eval_time_at_or_before(eval_time) == eval_time
-            && group.rules.iter().all(|other| can_rule_produce_alert_labels(other, labels) == std::ptr::eq(other, rule))
+            && group
+                .rules
+                .iter()
+                .all(|other| can_rule_produce_alert_labels(other, labels) == std::ptr::eq(other, rule))
     };
     alert_samples
         .iter()

@@ -202,8 +202,8 @@ impl Group {
         let group = |spec: &GroupSpec| -> Result<Self, String> {
             let rules: Result<Vec<Rule>, String> =
                 spec.rules.iter().map(|rule| Rule::new(spec, rule, options)).collect();
-            let rules =
-                rules.map_err(|error| format!("{file}: group {}: {error}", golang::quote_go_string(&spec.name)))?;
+            let rules = rules
+                .map_err(|error| format!("{file}: group {}: {error}", golang::quote_go_string(&spec.name)))?;
 
             Ok(Self {
                 tenant: TenantId::anonymous(),

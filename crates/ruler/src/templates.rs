@@ -271,7 +271,8 @@ impl Functions for TemplateFunctions<'_> {
                 Value::new_untyped_map(named.collect())
             }
             "reReplaceAll" => {
-                regexp::replace_all_regex_matches(&self.cached_regex(text(0), budget)?, text(2), text(1)).into()
+                regexp::replace_all_regex_matches(&self.cached_regex(text(0), budget)?, text(2), text(1))
+                    .into()
             }
             "match" => Value::Bool(self.cached_regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
@@ -369,14 +370,18 @@ mod tests {
             format_histogram: None,
         };
         let query_results = TemplateQueryResults::from([
-            ("up".to_owned(), Ok(vec![example_up_metric_sample("b:1", 1.0), example_up_metric_sample("a:1", 0.5)])),
+            (
+                "up".to_owned(),
+                Ok(vec![example_up_metric_sample("b:1", 1.0), example_up_metric_sample("a:1", 0.5)]),
+            ),
             ("none".to_owned(), Ok(vec![])),
             ("bad(".to_owned(), Err("parse error".to_owned())),
         ]);
         let functions = TemplateFunctions::new(1_500_000, &template_env, &query_results);
-        TemplateText::new("A", text)
-            .unwrap()
-            .expand_for_alert(&template_env.template_data(&example_up_metric_sample("x.y:9", 1234.5)), &functions)
+        TemplateText::new("A", text).unwrap().expand_for_alert(
+            &template_env.template_data(&example_up_metric_sample("x.y:9", 1234.5)),
+            &functions,
+        )
     }
 
     #[test]
@@ -441,8 +446,13 @@ mod tests {
                 .contains("error calling call: non-function .Value of type float64")
         );
         assert!(expand_test_alert_template(r#"{{ query "bad(" }}"#).contains("parse error"));
-        assert!(expand_test_alert_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
-        assert!(expand_test_alert_template(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
+        assert!(
+            expand_test_alert_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps")
+        );
+        assert!(
+            expand_test_alert_template(r#"{{ match "(a{1000}){1000}" "a" }}"#)
+                .contains("error calling match")
+        );
     }
 
     #[test]

@@ -46,7 +46,8 @@ impl RecordedWindows {
                 for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
                     let tenant_windows = next.0.entry(group.tenant.clone()).or_default();
                     let longest = tenant_windows.entry(rule.name.clone()).or_default();
-                    *longest = windows.undercount_duration_after_sample_gap(&group.tenant, &rule.tree).max(*longest);
+                    *longest =
+                        windows.undercount_duration_after_sample_gap(&group.tenant, &rule.tree).max(*longest);
                 }
             }
             windows = next;
@@ -65,8 +66,11 @@ impl RecordedWindows {
 
     /// Returns how long after a gap in the samples the value of `expr` is too low, in ms.
     fn undercount_duration_after_sample_gap(&self, tenant: &TenantId, expr: &Expr) -> i64 {
-        let children: Vec<i64> =
-            expr.children().into_iter().map(|child| self.undercount_duration_after_sample_gap(tenant, child)).collect();
+        let children: Vec<i64> = expr
+            .children()
+            .into_iter()
+            .map(|child| self.undercount_duration_after_sample_gap(tenant, child))
+            .collect();
         let longest = children.iter().copied().max().unwrap_or(0);
         let recorded = |name: &str| self.0.get(tenant).and_then(|windows| windows.get(name)).copied();
 
@@ -138,8 +142,16 @@ mod tests {
             ("predict_linear(free[6h], 3600) < 0", 0, 0),
         ] {
             let expr = promql::parse(query, &promql::ParseOptions::default()).unwrap();
-            assert_eq!(windows.undercount_duration_after_sample_gap(&tenant, &expr), false_resolution, "{query}");
-            assert_eq!(windows.false_firing_duration_after_sample_gap(&tenant, &expr), false_firing, "{query}");
+            assert_eq!(
+                windows.undercount_duration_after_sample_gap(&tenant, &expr),
+                false_resolution,
+                "{query}"
+            );
+            assert_eq!(
+                windows.false_firing_duration_after_sample_gap(&tenant, &expr),
+                false_firing,
+                "{query}"
+            );
         }
     }
 }

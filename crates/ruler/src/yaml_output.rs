@@ -8,7 +8,7 @@ use model::time::format_duration;
 use crate::file::{GroupSpec, RuleSpec};
 
 impl GroupSpec {
-    /// Serializes the group as a standalone YAML document, which [`crate::parse_group`] can read.
+    /// Serializes the group as a standalone YAML document, which [`crate::parse_rule_group`] can read.
     pub fn to_yaml_document(&self) -> String {
         self.to_yaml(0).lines().map(|line| format!("{}\n", line.get(2..).unwrap_or_default())).collect()
     }

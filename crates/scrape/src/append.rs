@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
-use formats::buckets::{MAX_SCHEMA, reduce_histogram_resolution, reduce_histogram_to_bucket_limit, histogram_schema_for_growth_factor};
+use formats::buckets::{
+    MAX_SCHEMA, histogram_schema_for_growth_factor, reduce_histogram_resolution,
+    reduce_histogram_to_bucket_limit,
+};
 use formats::negotiate::ExpositionFormat;
 use formats::protobuf::{self, HistogramOptions, Item, ParsedExemplar, Value};
 use formats::text::custom::{ConvertedEntry, CustomBucketsParser};

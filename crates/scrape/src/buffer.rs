@@ -145,7 +145,11 @@ fn enqueue_scrape_for_storage(
 
 /// Stores the scrapes of `target` until its queue is empty. Sends the result of the first attempt
 /// to `first_outcome`.
-async fn write_buffered_scrapes_of_target(shared: Arc<Shared>, target: u64, first_outcome: oneshot::Sender<Delivery>) {
+async fn write_buffered_scrapes_of_target(
+    shared: Arc<Shared>,
+    target: u64,
+    first_outcome: oneshot::Sender<Delivery>,
+) {
     let mut first_outcome = Some(first_outcome);
     loop {
         let oldest = shared.buffer.0.lock().queues.get(&target).and_then(|queue| queue.front().cloned());
@@ -171,7 +175,10 @@ async fn write_buffered_scrapes_of_target(shared: Arc<Shared>, target: u64, firs
 }
 
 /// Classifies the result of a write attempt, and counts and logs it.
-fn classify_and_count_scrape_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
+fn classify_and_count_scrape_write_result(
+    shared: &Shared,
+    outcome: Result<WriteReport, Failure>,
+) -> Delivery {
     let metrics = &shared.metrics;
     let failure = match outcome {
         Ok(report) if report.rejected.contains_key(&RejectReason::Fenced) => {

@@ -353,7 +353,11 @@ mod tests {
 
     const KIND: MetricKind = MetricKind::Gauge;
 
-    fn simulate_scrape_and_list_cache_hits(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
+    fn simulate_scrape_and_list_cache_hits(
+        cache: &mut SeriesCache,
+        texts: &[&str],
+        succeeded: bool,
+    ) -> String {
         cache.begin_scrape();
         let mut out = Vec::new();
         for text in texts {

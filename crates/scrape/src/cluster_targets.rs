@@ -76,7 +76,10 @@ impl Manager {
             };
             Ok(encode_with_version_byte(VERSION, &response))
         } else if let Some(listed_keys) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
-            Ok(encode_with_version_byte(VERSION, &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect())))
+            Ok(encode_with_version_byte(
+                VERSION,
+                &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect()),
+            ))
         } else if is_request(PeerRequest::Dropped) {
             let dropped_by_job = self.scrape_pools_by_job().into_iter().map(|(name, pool)| {
                 let (dropped, count) = pool.dropped_targets();
@@ -163,7 +166,9 @@ impl Manager {
                     |_| Err(Failure::unavailable(format!("no response within {RPC_TIMEOUT:?}"), RPC_TIMEOUT));
                 let result =
                     tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, request.encode())).await;
-                let response = result.unwrap_or_else(timeout_error).map(|bytes| decode_with_version_byte(VERSION, &bytes));
+                let response = result
+                    .unwrap_or_else(timeout_error)
+                    .map(|bytes| decode_with_version_byte(VERSION, &bytes));
                 match response {
                     Ok(Some(response)) => Ok((node, response)),
                     Ok(None) => {
@@ -315,7 +320,10 @@ mod tests {
         let bytes = encode_with_version_byte(VERSION, &targets);
         let decoded: NodeTargets = decode_with_version_byte(VERSION, &bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{targets:?}"));
-        assert!((0..bytes.len()).all(|cut| decode_with_version_byte::<NodeTargets>(VERSION, &bytes[..cut]).is_none()));
+        assert!(
+            (0..bytes.len())
+                .all(|cut| decode_with_version_byte::<NodeTargets>(VERSION, &bytes[..cut]).is_none())
+        );
         assert!(decode_with_version_byte::<NodeTargets>(VERSION + 1, &bytes).is_none());
     }
 }

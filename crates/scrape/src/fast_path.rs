@@ -165,7 +165,14 @@ mod tests {
                 self.cache.save_scrape_for_fast_parsing(cached_body, &batch.series);
             }
             self.cache.finish_scrape(report.up);
-            (format!("{} {duplicates} {:?}", format_write_batch_as_text(&batch), self.cache.all_metadata()), batch)
+            (
+                format!(
+                    "{} {duplicates} {:?}",
+                    format_write_batch_as_text(&batch),
+                    self.cache.all_metadata()
+                ),
+                batch,
+            )
         }
     }
 

@@ -132,7 +132,9 @@ impl Manager {
     /// one node owns).
     pub(crate) fn scrape_load_per_sharding_bucket(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
-        for (bucket, load) in self.scrape_pools_by_job().values().flat_map(|pool| pool.samples_per_minute_by_target()) {
+        for (bucket, load) in
+            self.scrape_pools_by_job().values().flat_map(|pool| pool.samples_per_minute_by_target())
+        {
             let sum = loads.entry(bucket).or_insert((0, 1));
             match load {
                 Ok(samples) => sum.0 += samples,

@@ -306,7 +306,12 @@ impl Pool {
         self.pool_shared.job_wide_scrape_error.store(exceeds_limit.then(limit_error));
 
         for target in wanted.values() {
-            self.upsert_target(&mut state, Arc::clone(target), target_updates::scrape_target_content_hash(target), false);
+            self.upsert_target(
+                &mut state,
+                Arc::clone(target),
+                target_updates::scrape_target_content_hash(target),
+                false,
+            );
         }
         let all_sources_reported = state.groups.iter().all(Option::is_some);
         state.has_all_targets |= all_sources_reported;
@@ -343,8 +348,9 @@ impl Pool {
     /// Returns the sharding bucket that determines which node scrapes `target`, or `None` for a
     /// node-local target, which every node scrapes.
     fn scrape_sharding_bucket_of_target(&self, target: &Target) -> Option<u16> {
-        (!target.is_node_local)
-            .then(|| scrape_target_bucket_of_placement_key(placement_key(&self.shared.options.tenant, &target.labels)))
+        (!target.is_node_local).then(|| {
+            scrape_target_bucket_of_placement_key(placement_key(&self.shared.options.tenant, &target.labels))
+        })
     }
 
     /// Starts scraping the discovered targets that this node owns, and hands over those that it no

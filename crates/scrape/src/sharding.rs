@@ -197,7 +197,8 @@ async fn sync_target_assignments(
 ) -> Result<(), Failure> {
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
-        let value = model::wire::encode_with_version_byte(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
+        let value =
+            model::wire::encode_with_version_byte(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
         if store.read_keys_with_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
             store.write_key_owned_by_node(key, value).await?;
         }
@@ -252,7 +253,11 @@ async fn sync_target_assignments(
 
 /// Installs a fence, which rejects scrapes by the former owners of targets, on all shards. If a
 /// shard does not respond, retries in the background.
-async fn fence_former_scrapers_with_retries(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
+async fn fence_former_scrapers_with_retries(
+    shared: &Arc<Shared>,
+    store: &Arc<dyn CoordinationStore>,
+    fence: &Fence,
+) {
     let timeout_error =
         || Failure::unavailable(format!("not all shards responded within {FENCE_TIMEOUT:?}"), RETRY_DELAY);
     let result = tokio::time::timeout(FENCE_TIMEOUT, store.fence_former_scrapers(fence))

@@ -92,7 +92,10 @@ pub(crate) fn build_scrape_targets_from_group(
 
 /// Builds this node's version of a loopback target that another node discovered, from its labels
 /// before relabelling. Returns `None` if the target is dropped or invalid.
-pub(crate) fn rebuild_loopback_target_for_this_node(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
+pub(crate) fn rebuild_loopback_target_for_this_node(
+    discovered: &Labels,
+    job: &JobConfig,
+) -> Option<Arc<Target>> {
     let group = discovered.iter().filter(|(name, _)| *name != ADDRESS).collect();
     match build_scrape_target(discovered.get(ADDRESS)?, &group, job) {
         Ok(RelabelOutcome::Kept(target)) => Some(target),
@@ -381,7 +384,12 @@ mod tests {
     }
 
     /// Asserts that `address` yields `want`: the target's `url labels`, `dropped`, or the error.
-    fn assert_address_yields_scrape_target(job: &JobConfig, address: &str, group: &[(&str, &str)], want: &str) {
+    fn assert_address_yields_scrape_target(
+        job: &JobConfig,
+        address: &str,
+        group: &[(&str, &str)],
+        want: &str,
+    ) {
         let labels = group.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
         let group = TargetGroup { targets: vec![address.into()], labels, source: "0".into() };
         let got = match build_scrape_targets_from_group(&group, job).remove(0) {
@@ -408,9 +416,24 @@ mod tests {
     #[test]
     fn loopback_target_gets_node_name_as_instance() {
         let job = build_test_scrape_job_config(|job| job.loopback_name = Some("n1".into()));
-        assert_address_yields_scrape_target(&job, "localhost:80", &[], "http://localhost:80/metrics instance=n1:80,job=node");
-        assert_address_yields_scrape_target(&job, "[::1]:80", &[], "http://[::1]:80/metrics instance=n1:80,job=node");
-        assert_address_yields_scrape_target(&job, "127.0.0.1", &[], "http://127.0.0.1/metrics instance=n1,job=node");
+        assert_address_yields_scrape_target(
+            &job,
+            "localhost:80",
+            &[],
+            "http://localhost:80/metrics instance=n1:80,job=node",
+        );
+        assert_address_yields_scrape_target(
+            &job,
+            "[::1]:80",
+            &[],
+            "http://[::1]:80/metrics instance=n1:80,job=node",
+        );
+        assert_address_yields_scrape_target(
+            &job,
+            "127.0.0.1",
+            &[],
+            "http://127.0.0.1/metrics instance=n1,job=node",
+        );
         assert_address_yields_scrape_target(
             &job,
             "localhost:80",

@@ -413,25 +413,28 @@ impl Scraper {
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
         let _storing = shared.pending_writes.token();
         self.wait_for_batched_write_time().await;
-        let warning = match store_and_forward_scraped_samples(&shared, self.target.id, batch, self.target.interval).await {
-            Delivery::Stored(written) => {
-                // Series that were rejected by the series limit may have lost their metadata too,
-                // so send it again.
-                if written.rejected.contains_key(&RejectReason::SeriesLimit) {
-                    self.cache.mark_metadata_unsent();
+        let warning =
+            match store_and_forward_scraped_samples(&shared, self.target.id, batch, self.target.interval)
+                .await
+            {
+                Delivery::Stored(written) => {
+                    // Series that were rejected by the series limit may have lost their metadata too,
+                    // so send it again.
+                    if written.rejected.contains_key(&RejectReason::SeriesLimit) {
+                        self.cache.mark_metadata_unsent();
+                    }
+                    self.report_rejected_samples(written, sent, skipped)
                 }
-                self.report_rejected_samples(written, sent, skipped)
-            }
-            Delivery::Buffered(reason) => format!("the scrape is held until it can be stored: {reason}"),
-            Delivery::Fenced => {
-                self.cache.mark_metadata_unsent();
-                "nothing of the scrape was stored: another node has the target now".to_owned()
-            }
-            Delivery::Dropped(reason) => {
-                self.cache.mark_metadata_unsent();
-                format!("nothing of the scrape was stored: {reason}")
-            }
-        };
+                Delivery::Buffered(reason) => format!("the scrape is held until it can be stored: {reason}"),
+                Delivery::Fenced => {
+                    self.cache.mark_metadata_unsent();
+                    "nothing of the scrape was stored: another node has the target now".to_owned()
+                }
+                Delivery::Dropped(reason) => {
+                    self.cache.mark_metadata_unsent();
+                    format!("nothing of the scrape was stored: {reason}")
+                }
+            };
         self.health.lock().warning = warning;
     }
 

@@ -74,7 +74,10 @@ type Pods = BTreeMap<String, Option<PodDeletion>>;
 impl StatefulSet {
     /// Returns the StatefulSet that `options` name, if any. The metrics are registered in either
     /// case.
-    pub async fn from_options_and_register_metrics(options: Option<StatefulSetOptions>, registry: &mut Registry) -> Result<Option<Self>> {
+    pub async fn from_options_and_register_metrics(
+        options: Option<StatefulSetOptions>,
+        registry: &mut Registry,
+    ) -> Result<Option<Self>> {
         let (shutdown_delayed, surplus_nodes, errors): (Gauge, Gauge, Counter) = Default::default();
         registry.register(
             "isobar_cluster_surplus_nodes",

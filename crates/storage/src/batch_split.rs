@@ -97,7 +97,11 @@ impl BatchPieces {
         split_samples_into_sub_batches(batch, &mut splitter, &mut report);
         for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
             let series_index = *series as usize;
-            if batch.series.get(series_index).is_some_and(|series| max_encoded_new_series_bytes(series) > limit) {
+            if batch
+                .series
+                .get(series_index)
+                .is_some_and(|series| max_encoded_new_series_bytes(series) > limit)
+            {
                 record_rejected_sample_in_report(
                     &mut report,
                     series_index,
@@ -108,7 +112,12 @@ impl BatchPieces {
                 PieceContent::Exemplars(index..index + 1),
                 RECORD_BYTES + exemplar.labels.as_bytes().len(),
             ) {
-                record_rejected_sample_in_report(&mut report, series_index, exemplar.timestamp, RejectReason::ExemplarLabels);
+                record_rejected_sample_in_report(
+                    &mut report,
+                    series_index,
+                    exemplar.timestamp,
+                    RejectReason::ExemplarLabels,
+                );
             }
         }
 
@@ -372,7 +381,12 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
                     definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
                 )
             {
-                record_rejected_sample_in_report(report, number, timestamp.unwrap_or(0), RejectReason::LabelLimit);
+                record_rejected_sample_in_report(
+                    report,
+                    number,
+                    timestamp.unwrap_or(0),
+                    RejectReason::LabelLimit,
+                );
             }
             (offsets, definition_bytes) = (next, 0);
         }
@@ -421,7 +435,12 @@ fn max_encoded_histogram_bytes(histogram: &Histogram) -> usize {
     RECORD_BYTES + NUMBER_BYTES * (spans + buckets + bounds)
 }
 
-fn record_rejected_sample_in_report(report: &mut ShardReport, series: usize, timestamp: i64, reason: RejectReason) {
+fn record_rejected_sample_in_report(
+    report: &mut ShardReport,
+    series: usize,
+    timestamp: i64,
+    reason: RejectReason,
+) {
     *report.rejected.entry(reason).or_default() += 1;
     if report.rejections.len() < 100 {
         report.rejections.push((series as u32, timestamp, reason));

@@ -77,7 +77,10 @@ pub(crate) fn empty_histogram_like(histogram: &Histogram) -> Histogram {
     }
 }
 
-fn iter_histogram_bucket_indexes_and_counts<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
+fn iter_histogram_bucket_indexes_and_counts<'a>(
+    spans: &'a [Span],
+    counts: &'a [f64],
+) -> impl Iterator<Item = (i64, f64)> + 'a {
     let mut end = 0;
     let indexes = spans.iter().flat_map(move |span| {
         let start = end + i64::from(span.offset);
@@ -112,7 +115,8 @@ fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
         while let Some(bucket) =
             side.first_entry().filter(|b| exponential_bucket_upper_bound(b.key() - 1, schema) < threshold)
         {
-            out.zero_threshold = out.zero_threshold.max(exponential_bucket_upper_bound(*bucket.key(), schema));
+            out.zero_threshold =
+                out.zero_threshold.max(exponential_bucket_upper_bound(*bucket.key(), schema));
             out.zero_count += bucket.remove();
         }
     }
@@ -197,7 +201,11 @@ mod tests {
             ..histogram_with_buckets(CUSTOM_BUCKETS_SCHEMA, buckets)
         };
         let total = custom(1.0, &[(0, 1.0)]);
-        assert_histogram_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
+        assert_histogram_sum(
+            &total,
+            &custom(1.0, &[(0, 1.0), (1, 2.0)]),
+            &custom(1.0, &[(0, 2.0), (1, 2.0)]),
+        );
         assert!(
             add_delta_histogram(&total, &custom(2.0, &[])).is_none()
                 && add_delta_histogram(&total, &histogram_with_buckets(0, &[])).is_none()

@@ -130,10 +130,15 @@ impl MetaTable {
     /// Returns all pairs whose key begins with `prefix`, in ascending order.
     pub fn scan_by_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, StorageError> {
         let mut pairs = Vec::new();
-        for_each_key_with_prefix(&*self.kv, Family::Meta, &database_key_for_meta_table_key(prefix), |key, record| {
-            pairs.push((key[1..].to_vec(), self.decode_value_and_record_corruption(&key[1..], record)?));
-            Ok(())
-        })?;
+        for_each_key_with_prefix(
+            &*self.kv,
+            Family::Meta,
+            &database_key_for_meta_table_key(prefix),
+            |key, record| {
+                pairs.push((key[1..].to_vec(), self.decode_value_and_record_corruption(&key[1..], record)?));
+                Ok(())
+            },
+        )?;
         Ok(pairs)
     }
 
@@ -154,7 +159,11 @@ impl MetaTable {
         for write in writes {
             match write {
                 MetaWrite::Put { key, value } => {
-                    batch.put(Family::Meta, database_key_for_meta_table_key(key), encode_checksummed_record(VERSION, value));
+                    batch.put(
+                        Family::Meta,
+                        database_key_for_meta_table_key(key),
+                        encode_checksummed_record(VERSION, value),
+                    );
                 }
                 MetaWrite::Delete { key } => batch.delete(Family::Meta, database_key_for_meta_table_key(key)),
             }
@@ -295,7 +304,9 @@ mod tests {
         assert_eq!(table.applied_index_and_raft_state(), (LogIndex(3), b"m3".to_vec()));
         assert_eq!(table.get(b"b").unwrap(), Some(b"z".to_vec()));
 
-        kv.corrupt_value(Family::Meta, &database_key_for_meta_table_key(b"b"), |v| *v.last_mut().unwrap() ^= 1);
+        kv.corrupt_value(Family::Meta, &database_key_for_meta_table_key(b"b"), |v| {
+            *v.last_mut().unwrap() ^= 1
+        });
         assert!(matches!(table.get(b"b"), Err(StorageError::Corrupt { .. })));
     }
 }

@@ -205,7 +205,10 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
 }
 
 /// Copies all readable records. Returns the unreadable ranges that were skipped.
-fn copy_readable_database_records(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, UnreadableRange)>, StorageError> {
+fn copy_readable_database_records(
+    from: &dyn Kv,
+    to: &dyn Kv,
+) -> Result<Vec<(Family, UnreadableRange)>, StorageError> {
     let mut gaps = Vec::new();
     for family in Family::ALL {
         let mut batch = Batch::default();

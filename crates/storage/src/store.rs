@@ -209,7 +209,9 @@ impl Store {
     /// snapshot, so that they need not be transferred.
     pub fn link_local_day_files_into_snapshot(&self, shard: ShardId, incoming: &mut IncomingState) {
         let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
-        if let Some(Err(error)) = open.map(|handle| handle.reuse_local_day_files_for_incoming_snapshot(incoming)) {
+        if let Some(Err(error)) =
+            open.map(|handle| handle.reuse_local_day_files_for_incoming_snapshot(incoming))
+        {
             tracing::warn!(%shard, %error, "failed to reuse local day files; transferring them");
         }
     }
@@ -304,7 +306,9 @@ impl Store {
                 let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
                 match open {
                     Some(handle) => handle.install_snapshot(replica, incoming),
-                    None => crate::shard::replace_shard_records_with_snapshot(&*self.kv, shard, replica, incoming),
+                    None => {
+                        crate::shard::replace_shard_records_with_snapshot(&*self.kv, shard, replica, incoming)
+                    }
                 }
             }
         }

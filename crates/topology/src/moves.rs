@@ -768,16 +768,24 @@ mod tests {
     fn replicas_move_to_an_empty_node_even_at_the_size_limit() {
         let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
         add_node_to_replica_layout(&mut layout, 4, "a");
-        assert_eq!(replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 4);
+        assert_eq!(
+            replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(),
+            4
+        );
 
         set_node_capacity(&mut layout, 1, NodeCapacity::Drained);
-        assert_eq!(replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 8);
+        assert_eq!(
+            replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(),
+            8
+        );
     }
 
     #[test]
     fn raising_the_replication_factor_adds_only_replicas_that_fit_on_disk() {
-        let layout =
-            Layout { replication_factor: 3, ..build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1) };
+        let layout = Layout {
+            replication_factor: 3,
+            ..build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1)
+        };
         assert_eq!(replica_layout_with_disk_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
 
         let mut layout = replica_layout_with_disk_sizes(&layout, 9000, Some(500));

@@ -74,7 +74,9 @@ pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
 
 /// Fuzzes decompressed remote write 1.0 requests.
 pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
-    if let Ok(decoded) = remote_write::decode_remote_write_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS) {
+    if let Ok(decoded) =
+        remote_write::decode_remote_write_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS)
+    {
         assert_write_batch_ranges_in_bounds(&decoded.batch);
     }
 }
@@ -82,7 +84,8 @@ pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
 /// Fuzzes decompressed remote write 2.0 requests.
 pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
-        if let Ok(decoded) = remote_write::decode_remote_write_v2(data, TenantId::anonymous(), &LIMITS, typed) {
+        if let Ok(decoded) = remote_write::decode_remote_write_v2(data, TenantId::anonymous(), &LIMITS, typed)
+        {
             assert_write_batch_ranges_in_bounds(&decoded.batch);
         }
     }

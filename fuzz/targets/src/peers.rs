@@ -4,7 +4,9 @@
 use std::sync::LazyLock;
 
 use engine::EvalContext;
-use engine::distribute::{Fragment, Part, Partial, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query};
+use engine::distribute::{
+    Fragment, Part, Partial, Pushdown, evaluate_pushed_down_subexpressions, plan_distributed_query,
+};
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
@@ -25,7 +27,11 @@ fn assert_reencoding_is_stable<T, E>(
 
 /// Fuzzes the encoding of the shard map.
 pub(crate) fn fuzz_shard_map(data: &[u8]) {
-    assert_reencoding_is_stable(data, topology::encoding::decode_shard_map, topology::encoding::encode_shard_map);
+    assert_reencoding_is_stable(
+        data,
+        topology::encoding::decode_shard_map,
+        topology::encoding::encode_shard_map,
+    );
 }
 
 /// Fuzzes the handshake messages that precede HTTP/2.
@@ -51,7 +57,11 @@ pub(crate) fn fuzz_select_series(data: &[u8]) {
 
 /// Fuzzes the encoding of the response to a write batch.
 pub(crate) fn fuzz_shard_write_response_encoding(data: &[u8]) {
-    assert_reencoding_is_stable(data, codec::report::decode_shard_write_response, codec::report::encode_shard_write_response);
+    assert_reencoding_is_stable(
+        data,
+        codec::report::decode_shard_write_response,
+        codec::report::encode_shard_write_response,
+    );
 }
 
 /// Fuzzes the encoding of a `Failure`.
@@ -82,8 +92,8 @@ static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
 fn plan_pushdown_subexpressions(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
     let grid = StepGrid::for_range_query(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
-    let plan =
-        plan_distributed_query(&expr, grid, &range_query_eval_context(), Pushdown::Everything).expect("the query can be planned");
+    let plan = plan_distributed_query(&expr, grid, &range_query_eval_context(), Pushdown::Everything)
+        .expect("the query can be planned");
     plan.pushed_down_subexpressions().to_vec()
 }
 
@@ -95,7 +105,9 @@ fn range_query_eval_context() -> EvalContext {
 pub(crate) fn partial_query_result_fuzz_seeds() -> Vec<Vec<u8>> {
     let source = some_series(&mut Random::new(1));
     let run = |parts: &Vec<Part>| {
-        evaluate_pushed_down_subexpressions(parts, &source, &range_query_eval_context(), 0).expect("reading from memory succeeds").encode()
+        evaluate_pushed_down_subexpressions(parts, &source, &range_query_eval_context(), 0)
+            .expect("reading from memory succeeds")
+            .encode()
     };
     EXAMPLE_PARTS.iter().map(run).collect()
 }

@@ -154,7 +154,9 @@ fn remote_read_and_import_fuzz_seeds() -> [Vec<u8>; 2] {
 /// Returns the generated seeds as (target name, seed name, bytes).
 pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut seeds: Vec<(&str, &str, Vec<u8>)> = Vec::new();
-    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(encoded_sample_column_fuzz_seeds()) {
+    for (name, column) in
+        ["values", "stamps", "histograms"].into_iter().zip(encoded_sample_column_fuzz_seeds())
+    {
         seeds.push(("chunk_decode", name, column));
     }
     seeds.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
@@ -186,10 +188,18 @@ pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     seeds.push(("handshake", "hello", peers::handshake_fuzz_seed()));
     seeds.push(("peer_batch", "each_kind", codec::batch::encode_shard_batch(&example_shard_write_batch())));
     seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_fuzz_seed()));
-    seeds.push(("peer_report", "report", codec::report::encode_shard_write_response(&Ok(ShardReport::default()))));
+    seeds.push((
+        "peer_report",
+        "report",
+        codec::report::encode_shard_write_response(&Ok(ShardReport::default())),
+    ));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
     seeds.push(("peer_report", "failure", codec::report::encode_shard_write_response(&Err(failure))));
-    seeds.push(("peer_failure", "unavailable", codec::status::encode_rpc_failure(&Failure::new(Code::Unavailable, "x"))));
+    seeds.push((
+        "peer_failure",
+        "unavailable",
+        codec::status::encode_rpc_failure(&Failure::new(Code::Unavailable, "x")),
+    ));
     seeds.push(("fragment", "two_shards", query_fragment_fuzz_seed()));
     for (name, bytes) in replication::fuzz::fuzz_seed_corpus() {
         seeds.push(("raft", name, bytes));

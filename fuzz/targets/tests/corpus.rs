@@ -87,7 +87,11 @@ fn assert_fuzz_target_within_memory_limit(target: &Target, input: &[u8], descrip
     clippy::print_stdout,
     reason = "reads the duration from the environment and prints the input count"
 )]
-fn fuzz_with_mutated_inputs_until_deadline(target: &Target, files: Vec<(String, Vec<u8>)>, random: &mut Random) {
+fn fuzz_with_mutated_inputs_until_deadline(
+    target: &Target,
+    files: Vec<(String, Vec<u8>)>,
+    random: &mut Random,
+) {
     let seconds = std::env::var("ISOBAR_FUZZ_SECONDS").ok().map_or(0, |text| text.parse().expect("a number"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(seconds);
     let mut pool: Vec<Vec<u8>> = files.into_iter().map(|(_, input)| input).collect();

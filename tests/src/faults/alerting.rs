@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress};
+use super::{
+    Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress,
+};
 use crate::alerts::PATH;
 use crate::proxy::LinkCondition;
 use crate::receivers::{Received, ReceiverBehavior, Receivers};
@@ -305,8 +307,9 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
     let affected = affected?;
 
     if let ReceiverBehavior::Busy(seconds) = behavior {
-        let retry =
-            affected.iter().skip(1).find(|message| notification_idempotency_key(message) == notification_idempotency_key(&affected[0]));
+        let retry = affected.iter().skip(1).find(|message| {
+            notification_idempotency_key(message) == notification_idempotency_key(&affected[0])
+        });
         let waited_ms =
             retry.context("the notification was not retried")?.received_ms - affected[0].received_ms;
         ensure!(
@@ -316,7 +319,8 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
     }
 
     let is_rejected = |message: &&Received| message.status != 200;
-    let keys: BTreeSet<String> = affected.iter().filter(is_rejected).map(notification_idempotency_key).collect();
+    let keys: BTreeSet<String> =
+        affected.iter().filter(is_rejected).map(notification_idempotency_key).collect();
     for rejected_key in keys {
         wait_for_notifications(s, before, 1, "the rejected notification is delivered", |message| {
             notification_idempotency_key(message) == rejected_key && message.status == 200

@@ -28,7 +28,8 @@ pub(super) fn skew_node_clocks_in_turn(s: &mut Scenario, fault: Fault, nodes: &[
 
 /// Applies a clock fault to a node, and keeps it for `duration_ms` after it has been verified.
 pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, duration_ms: u64) -> Result<()> {
-    let outcome = apply_clock_fault(s, fault, node).map(|()| run_workload_for_jittered_duration(s, duration_ms, 1));
+    let outcome =
+        apply_clock_fault(s, fault, node).map(|()| run_workload_for_jittered_duration(s, duration_ms, 1));
     node_clocks(s)?.set_clock(node, "+0")?;
     outcome.with_context(|| format!("the clock of node {node}"))?;
     wait_for_load_progress(s)
@@ -156,7 +157,8 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
 fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
     let correct_node = (slow_node + 1) % s.cluster.len();
     let leaders = s.cluster.shard_leaders(correct_node)?;
-    let led_shard = all_test_cluster_shard_ids().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
+    let led_shard =
+        all_test_cluster_shard_ids().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
     let shard = led_shard.map_or_else(|| all_test_cluster_shard_ids()[0], |(shard, _)| shard);
     let now = s.clock.now_ms();
 

@@ -9,7 +9,9 @@ use benches::http::{Client, percent_encode};
 use super::oversized::run_count_query;
 use super::wait_for_load_progress;
 use crate::oracle::encode_remote_write_v1_request;
-use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
+use crate::scenario::{
+    RECOVERY_TIMEOUT, Scenario, all_test_cluster_shard_ids, find_instance_label_routed_to_shard,
+};
 
 /// The number of series that are deleted.
 const SERIES: usize = 60_000;

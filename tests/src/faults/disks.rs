@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 
-use super::{fetch_node_metric_value, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_injected_syscalls, wait_for_load_progress};
+use super::{
+    fetch_node_metric_value, run_workload_for_jittered_duration, run_workload_until_condition,
+    wait_for_injected_syscalls, wait_for_load_progress,
+};
 use crate::node::LaunchOptions;
 use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 use crate::trace::{SyscallInjector, count_faults_in_strace_output};
@@ -29,7 +32,8 @@ pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[us
         )
         .and_then(|()| {
             run_workload_until_condition(s, "nodes with full disks lead no shard", |s| {
-                let led_shards = nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_leaders"));
+                let led_shards =
+                    nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_leaders"));
                 Ok(led_shards.sum::<Result<u64>>()? == 0)
             })?;
             let status = s.cluster.fetch_status(nodes[0])?;
@@ -70,7 +74,10 @@ pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
     );
 
     wait_for_load_progress(s)?;
-    nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_refused_disk_full_total")).sum()
+    nodes
+        .iter()
+        .map(|node| fetch_node_metric_value(s, *node, "isobar_replication_refused_disk_full_total"))
+        .sum()
 }
 
 /// Fills the disks of `nodes` completely, and waits until the nodes have detected it.

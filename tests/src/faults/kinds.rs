@@ -176,7 +176,9 @@ impl Requirement {
     /// ([`crate::has_test_prerequisites`]).
     pub fn is_met_by_this_machine(self) -> bool {
         match self {
-            Self::Disks => crate::has_test_prerequisites("root", crate::power::missing_loop_mount_prerequisite()),
+            Self::Disks => {
+                crate::has_test_prerequisites("root", crate::power::missing_loop_mount_prerequisite())
+            }
             Self::Strace => {
                 crate::has_test_prerequisites("tools", crate::trace::reason_fault_injection_is_unavailable())
             }
@@ -184,7 +186,10 @@ impl Requirement {
             Self::Limits => {
                 crate::has_test_prerequisites("root", crate::limits::missing_cgroup_prerequisite())
             }
-            Self::Namespaces => crate::has_test_prerequisites("root", crate::packets::missing_network_namespace_prerequisite()),
+            Self::Namespaces => crate::has_test_prerequisites(
+                "root",
+                crate::packets::missing_network_namespace_prerequisite(),
+            ),
             Self::Alerts => true,
         }
     }

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME_TIMEOUT, assert_write_rejected_without_quorum, run_workload_for_jittered_duration, wait_for_load_progress};
+use super::{
+    RESUME_TIMEOUT, assert_write_rejected_without_quorum, run_workload_for_jittered_duration,
+    wait_for_load_progress,
+};
 use crate::proxy::{Counters, LinkCondition, LinkEnd};
 use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 

@@ -144,8 +144,12 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
             )
         });
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
-        let response =
-            client.send_request("POST", "/api/v1/write", &headers, &encode_remote_write_v1_request(series))?;
+        let response = client.send_request(
+            "POST",
+            "/api/v1/write",
+            &headers,
+            &encode_remote_write_v1_request(series),
+        )?;
         Ok((response.status, response.header("retry-after").is_some()))
     })?;
 
@@ -205,7 +209,11 @@ fn open_tcp_connections_to_all_nodes(s: &Scenario, count: usize, text: &str) -> 
 /// Opens connections that send half the headers or half a body, or do not read their responses, and
 /// sends an occasional byte over each.
 pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
-    let mut slow = open_tcp_connections_to_all_nodes(s, SLOW_CONNECTIONS, "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ")?;
+    let mut slow = open_tcp_connections_to_all_nodes(
+        s,
+        SLOW_CONNECTIONS,
+        "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ",
+    )?;
     slow.extend(open_tcp_connections_to_all_nodes(
         s,
         SLOW_CONNECTIONS,

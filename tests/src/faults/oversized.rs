@@ -111,7 +111,9 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
             .all(|n| *n == expected))
     };
 
-    run_workload_until_condition(s, "every node returns the complete giant scrape", |s| all_nodes_return(s, SERIES))?;
+    run_workload_until_condition(s, "every node returns the complete giant scrape", |s| {
+        all_nodes_return(s, SERIES)
+    })?;
     wait_for_load_progress(s)?;
 
     target.drop_first_series.store(true, Ordering::SeqCst);

@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{assert_write_rejected_without_quorum, run_workload_for_jittered_duration, wait_for_load_progress};
+use super::{
+    assert_write_rejected_without_quorum, run_workload_for_jittered_duration, wait_for_load_progress,
+};
 use crate::packets::PacketNetwork;
 use crate::scenario::Scenario;
 

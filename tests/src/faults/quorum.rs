@@ -73,7 +73,9 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         run_workload_until_condition(s, "the survivor reports the loss", |s| {
             Ok(notified_alerts(s, from, "firing")?.contains(QUORUM_LOST_ALERT))
         })?;
-        run_workload_until_condition(s, "its web UI shows a banner", |s| shows_quorum_lost_banner(s, survivor))?;
+        run_workload_until_condition(s, "its web UI shows a banner", |s| {
+            shows_quorum_lost_banner(s, survivor)
+        })?;
         let (_, listed) = s.cluster.running_node(survivor)?.http_get("/api/v2/alerts")?;
         let missing = (0..INCIDENTS).find(|n| !listed.contains(&format!("\"Incident{n}\"")));
         ensure!(missing.is_none(), "I23: incident {missing:?} is not listed without a quorum: {listed}");
@@ -83,7 +85,9 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         run_workload_until_condition(s, "the loss is resolved", |s| {
             Ok(notified_alerts(s, from, "resolved")?.contains(QUORUM_LOST_ALERT))
         })?;
-        run_workload_until_condition(s, "the banner is gone", |s| Ok(!shows_quorum_lost_banner(s, survivor)?))?;
+        run_workload_until_condition(s, "the banner is gone", |s| {
+            Ok(!shows_quorum_lost_banner(s, survivor)?)
+        })?;
         // Wait longer than the alerts stay valid without a resend, so that a wrong resolution would
         // be noticed.
         run_workload_for_jittered_duration(s, 6_000, 1);

@@ -28,7 +28,8 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
     let alerts = s.cluster.alerts.as_ref().context("a cluster with alerts")?;
     let nodes = s.cluster.len();
     let mut steps_with_drift = 0;
-    for (config, forward) in [(alerts.write_alternative_node_config()?, true), (alerts.node_config(), false)] {
+    for (config, forward) in [(alerts.write_alternative_node_config()?, true), (alerts.node_config(), false)]
+    {
         for restarted in 0..nodes {
             s.cluster.stop_node(restarted)?;
             s.cluster.replace_config(restarted, &config)?;
@@ -45,8 +46,8 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
             if !expected.is_empty() {
                 steps_with_drift += 1;
                 run_workload_until_condition(s, "the metric shows drift", |s| {
-                    let drift_counts =
-                        (0..nodes).map(|node| fetch_node_metric_value(s, node, "isobar_cluster_settings_drift"));
+                    let drift_counts = (0..nodes)
+                        .map(|node| fetch_node_metric_value(s, node, "isobar_cluster_settings_drift"));
                     Ok(drift_counts.sum::<Result<u64>>()? >= CHANGED_SETTINGS.len() as u64)
                 })?;
                 check_tenant_isolation(s, |node| (node <= restarted) == forward)?;
@@ -68,7 +69,9 @@ fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> 
         let write = || send_write_request(&mut node.client(), Version::V1, Some("team-a"), &body);
         if has_tenancy(index) {
             // Retry the write, because shard leaders may still be changing after the restart.
-            run_workload_until_condition(s, "a node with tenancy stores the sample", |_| Ok(write()?.status == 204))?;
+            run_workload_until_condition(s, "a node with tenancy stores the sample", |_| {
+                Ok(write()?.status == 204)
+            })?;
         } else {
             let status = write()?.status;
             ensure!(status == 503, "node {index}, without tenancy, responded {status} to a tenant's sample");

@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::client::Api;
 use super::config::merge_json;
-use super::placement::{assert_all_replicas_are_leaders_or_followers, check_replica_in_each_zone, find_member};
+use super::placement::{
+    assert_all_replicas_are_leaders_or_followers, check_replica_in_each_zone, find_member,
+};
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, retry_until_ok, sleep_until_ms};
 use super::workloads::history;

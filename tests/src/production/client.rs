@@ -123,7 +123,10 @@ impl Api {
 
         let mut result = Vec::new();
         for series in data["result"].as_array().context("no result")? {
-            let samples = json_array_items(&series["values"]).iter().chain(series.get("value")).map(parse_api_response_sample);
+            let samples = json_array_items(&series["values"])
+                .iter()
+                .chain(series.get("value"))
+                .map(parse_api_response_sample);
             // Drop the region label, so that the workloads, which write to one region, see the same
             // results while a second region is configured.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();

@@ -47,7 +47,10 @@ pub(super) trait Workload {
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String>;
 }
 
-pub(super) fn create_production_test_workloads(plan: &Plan, security: &Security) -> Result<Vec<Box<dyn Workload>>> {
+pub(super) fn create_production_test_workloads(
+    plan: &Plan,
+    security: &Security,
+) -> Result<Vec<Box<dyn Workload>>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
         Box::new(history::History::new(plan)),
         Box::new(samples::Samples::new(plan.seed)),

@@ -27,7 +27,11 @@ pub(super) fn almost_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
-fn histogram_matches_expected(expected: &Histogram, actual: &ResultHistogram, compare_reset_hint: bool) -> bool {
+fn histogram_matches_expected(
+    expected: &Histogram,
+    actual: &ResultHistogram,
+    compare_reset_hint: bool,
+) -> bool {
     let actual = match actual {
         ResultHistogram::Complete(actual) => actual,
         ResultHistogram::Json(actual) => {
@@ -148,7 +152,8 @@ fn check_expected_matrix_result(eval: &Eval, series: &[MatrixSeries]) -> Result<
                     }
                 },
                 SeriesValue::Histogram { histogram, hint_set } => match histograms.next() {
-                    Some((at, actual)) if *at == time && histogram_matches_expected(histogram, actual, *hint_set) => {}
+                    Some((at, actual))
+                        if *at == time && histogram_matches_expected(histogram, actual, *hint_set) => {}
                     other => {
                         let got = other.map(|(at, actual)| (at, format_result_histogram(actual)));
                         let expected_text = format_histogram(histogram);
@@ -213,7 +218,11 @@ fn format_sample_value(value: &SampleValue) -> String {
 }
 
 /// Checks the rendered warning and info annotations against the expectation of `eval`.
-pub(super) fn check_expected_query_annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
+pub(super) fn check_expected_query_annotations(
+    eval: &Eval,
+    warnings: &[String],
+    infos: &[String],
+) -> Result<(), String> {
     if eval.expects_any_warning && warnings.is_empty() {
         return Err("expected warnings but got none".into());
     }

@@ -158,7 +158,12 @@ fn parse_histogram(json: &Json) -> Result<JsonHistogram, String> {
     let buckets = json["buckets"].as_array().map_or(&[][..], Vec::as_slice);
     let bucket = |b: &Json| -> Result<(u8, f64, f64, f64), String> {
         let boundary_rule = b[0].as_u64().ok_or_else(|| format!("a bucket without bounds: {b}"))?;
-        Ok((boundary_rule as u8, parse_float_from_json_string(&b[1])?, parse_float_from_json_string(&b[2])?, parse_float_from_json_string(&b[3])?))
+        Ok((
+            boundary_rule as u8,
+            parse_float_from_json_string(&b[1])?,
+            parse_float_from_json_string(&b[2])?,
+            parse_float_from_json_string(&b[3])?,
+        ))
     };
     Ok(JsonHistogram {
         count: parse_float_from_json_string(&json["count"])?,

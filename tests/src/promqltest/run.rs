@@ -17,7 +17,9 @@ use regex::Regex;
 use super::compare;
 use super::query_result::{QueryResult, SampleValue, Value};
 use super::script::{self, Command, Eval, Load};
-use crate::simulated_cluster::{SimulatedCluster, check_query_results_and_annotations_match, evaluate_query_without_distribution};
+use crate::simulated_cluster::{
+    SimulatedCluster, check_query_results_and_annotations_match, evaluate_query_without_distribution,
+};
 
 /// An `eval` that did not return the expected result.
 #[derive(Clone, Debug)]
@@ -171,8 +173,12 @@ impl Store for MemoryStore {
                 let cluster = self
                     .cluster
                     .get_or_insert_with(|| SimulatedCluster::from_source(&self.source, shards, nodes));
-                check_query_results_and_annotations_match(&result, &cluster.evaluate(&expr, grid, &ctx), text)
-                    .map_err(|e| format!("by parts: {e}"))?;
+                check_query_results_and_annotations_match(
+                    &result,
+                    &cluster.evaluate(&expr, grid, &ctx),
+                    text,
+                )
+                .map_err(|e| format!("by parts: {e}"))?;
             }
 
             let result = result?;
@@ -209,7 +215,8 @@ impl ResetHintTracker {
             (ResetHint::Gauge, _) => ResetHint::Gauge,
             (ResetHint::Reset, _) => ResetHint::Unknown,
             (_, Some(previous)) if previous.reset_hint != ResetHint::Gauge => {
-                let is_discontinuous = layout(&h) != layout(previous) || is_histogram_counter_reset_ignoring_hint(&h, previous);
+                let is_discontinuous =
+                    layout(&h) != layout(previous) || is_histogram_counter_reset_ignoring_hint(&h, previous);
                 if is_discontinuous { ResetHint::Unknown } else { ResetHint::NotReset }
             }
             _ => ResetHint::Unknown,

@@ -129,10 +129,12 @@ pub(super) fn parse_promqltest_script(text: &str) -> Result<Vec<Command>, String
             commands.push(Command::Clear);
             index += 1;
         } else if keyword.starts_with("load") {
-            commands.push(Command::Load(parse_promqltest_load_command(line, body).map_err(with_line_number)?));
+            commands
+                .push(Command::Load(parse_promqltest_load_command(line, body).map_err(with_line_number)?));
             index = body_end;
         } else if keyword.starts_with("eval") {
-            let (eval, lines_used) = parse_promqltest_eval_command(line, body, index + 1).map_err(with_line_number)?;
+            let (eval, lines_used) =
+                parse_promqltest_eval_command(line, body, index + 1).map_err(with_line_number)?;
             commands.push(Command::Eval(Box::new(eval)));
             index += 1 + lines_used;
         } else {
@@ -178,7 +180,11 @@ fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, Stri
 }
 
 /// Parses an `eval` command. Also returns how many lines of `body` belong to it.
-fn parse_promqltest_eval_command(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, usize), String> {
+fn parse_promqltest_eval_command(
+    line: &str,
+    body: &[&str],
+    line_number: usize,
+) -> Result<(Eval, usize), String> {
     let instant = Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
         .map_err(|e| e.to_string())?;
     let range =

@@ -13,7 +13,9 @@ use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
 use tests::{has_test_prerequisites, three_nodes};
 
-use super::{TIMEOUT, sequence_numbers_of_forwarded_scrapes, query_prometheus_value, write_scrape_and_forward_config};
+use super::{
+    TIMEOUT, query_prometheus_value, sequence_numbers_of_forwarded_scrapes, write_scrape_and_forward_config,
+};
 
 fn send_one_sample_by_remote_write(node: &Node, time: i64) -> Result<()> {
     let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
@@ -71,7 +73,8 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
         send_one_sample_by_remote_write(&nodes[i % 3], start + 1_000 * i as i64)?;
     }
     nodes[0].poll_until_some(TIMEOUT, "a request has failed", |node| {
-        Ok((sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")? > 0.0).then_some(()))
+        Ok((sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")? > 0.0)
+            .then_some(()))
     })?;
 
     nodes.pop().context("three nodes")?.kill()?;
@@ -145,7 +148,8 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
     let before = sequence_numbers_of_forwarded_scrapes(&sink, "a").len();
     let outage = scraper.poll_until_some(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
         let has_failed = sum_exposed_metric_of_node(scraper, "isobar_scrape_write_failures_total")? > 0.0;
-        Ok((has_failed && sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > before + 20).then_some(()))
+        Ok((has_failed && sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > before + 20)
+            .then_some(()))
     });
     store.send_signal("CONT")?;
     outage?;
@@ -160,7 +164,8 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
 
     let warnings = scraper.read_log().iter().filter(|line| line.contains("scrapes are held")).count();
     ensure!(
-        (1..=2).contains(&warnings) && sum_exposed_metric_of_node(&scraper, "isobar_scrapes_dropped_total")? == 0.0,
+        (1..=2).contains(&warnings)
+            && sum_exposed_metric_of_node(&scraper, "isobar_scrapes_dropped_total")? == 0.0,
         "{warnings}"
     );
     Ok(())

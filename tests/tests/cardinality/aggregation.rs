@@ -47,7 +47,8 @@ fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result
         let api = ApiClient::for_tenant(cluster.running_node((owner + 1) % 3)?, "a");
         let start = now_ms() - 600_000;
         for step in [2, 4, 1, 4, 5, 3, 2] {
-            let pods = (round * 10..round * 10 + 10).flat_map(|pod| build_pod_counter_and_histogram_samples(pod, step, start));
+            let pods = (round * 10..round * 10 + 10)
+                .flat_map(|pod| build_pod_counter_and_histogram_samples(pod, step, start));
             assert_eq!(api.write_with_retry(&Vec::from_iter(pods))?, "");
             if step == 1 && round > 1 {
                 cluster.kill_node(owner)?;

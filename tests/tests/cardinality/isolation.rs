@@ -120,7 +120,10 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
     let [operator, a, b, default] =
         [operator, a, b, default].map(|api| api.with_node(cluster.running_node(holder).unwrap()));
-    assert_eq!(list_alerts_visible_to_client(&operator)?, ["a Slow suppressed", "b Slow active", "null Down active"]);
+    assert_eq!(
+        list_alerts_visible_to_client(&operator)?,
+        ["a Slow suppressed", "b Slow active", "null Down active"]
+    );
     assert_eq!(
         (list_alerts_visible_to_client(&b)?, list_alerts_visible_to_client(&default)?),
         (vec!["b Slow active".into()], vec!["null Down active".into()])
@@ -133,12 +136,19 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     );
     let has_second = |body: &Value| body.to_string().contains("Second");
     retry_until_ok(|| {
-        receivers.find_notification_body("/own", has_second).context("a notification from the new lease holder")
+        receivers
+            .find_notification_body("/own", has_second)
+            .context("a notification from the new lease holder")
     })?;
-    assert_eq!(receivers.find_notification_body("/operator", |body| body.to_string().contains(r#""tenant":"a""#)), None);
+    assert_eq!(
+        receivers.find_notification_body("/operator", |body| body.to_string().contains(r#""tenant":"a""#)),
+        None
+    );
 
     a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
-    retry_until_ok(|| receivers.find_notification_body("/operator", has_second).map(drop).context("the operator's route"))
+    retry_until_ok(|| {
+        receivers.find_notification_body("/operator", has_second).map(drop).context("the operator's route")
+    })
 }
 
 #[test]
@@ -180,7 +190,10 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     retry_until_ok(|| {
         receivers.find_notification_body("/operator", has_all).context("three alerts, two with equal labels")
     })?;
-    assert_eq!((list_alerts_visible_to_client(&a)?, list_alerts_visible_to_client(&b)?), (vec![], vec!["a Rule active".to_owned()]));
+    assert_eq!(
+        (list_alerts_visible_to_client(&a)?, list_alerts_visible_to_client(&b)?),
+        (vec![], vec!["a Rule active".to_owned()])
+    );
     assert!(receivers.notifications_at("/a").is_empty());
 
     a.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "Own"})]))?;

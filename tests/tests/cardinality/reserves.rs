@@ -29,7 +29,12 @@ fn wait_for_query_value(api: &ApiClient, query: &str, expected: f64) -> Result<(
     })
 }
 
-fn series_with_staleness_markers(name: &str, instance: &str, ids: std::ops::Range<u32>, time: i64) -> Vec<Series> {
+fn series_with_staleness_markers(
+    name: &str,
+    instance: &str,
+    ids: std::ops::Range<u32>,
+    time: i64,
+) -> Vec<Series> {
     let marker = |id: u32| {
         Series::from_labels(&[
             ("__name__", name),

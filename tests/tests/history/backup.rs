@@ -60,7 +60,10 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
     let server = format_server_url_flag(&node);
     let objstore = format!("--objstore.config-file={}", config.display());
     std::fs::write(&config, s3.objstore_config("wrong"))?;
-    ensure_error_message_contains(run_tsdb_command(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
+    ensure_error_message_contains(
+        run_tsdb_command(&["backup", &server, &objstore]),
+        "SignatureDoesNotMatch",
+    )?;
     std::fs::write(&config, s3.objstore_config("secret"))?;
 
     let mut outcomes = Vec::new();
@@ -209,7 +212,10 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
         let bytes = std::fs::read(object.path())?;
         for corrupt in [&bytes[..9], &[&bytes[1..], &[0]].concat()] {
             std::fs::write(object.path(), corrupt)?;
-            ensure_error_message_contains(run_tsdb_restore_command(&restored, &[&location]), &object.file_name().to_string_lossy())?;
+            ensure_error_message_contains(
+                run_tsdb_restore_command(&restored, &[&location]),
+                &object.file_name().to_string_lossy(),
+            )?;
         }
         std::fs::write(object.path(), bytes)?;
     }

@@ -50,7 +50,8 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_ui_banner(&mut node, "of series with a retention of up to 15d")?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the data is within the limit", |node| {
-        Ok((scrape_node_metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
+        Ok((scrape_node_metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64)
+            .then_some(()))
     })?;
     ensure!(scrape_node_metric_value(&node, "isobar_retention_size_deletions_total")? >= 1.0);
     ensure!(count_stored_samples_of_metric(&node, "latency")? == long_retention_samples);
@@ -94,7 +95,8 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         disk.remove_filler_file()?;
         let node = Node::start(&data, &[&config, TWO_SHARDS])?;
         ensure!(
-            count_stored_samples_of_metric(&node, "temperature")? > 6.0 * 1440.0 && count_stored_samples_of_metric(&node, "latency")? > 0.0
+            count_stored_samples_of_metric(&node, "temperature")? > 6.0 * 1440.0
+                && count_stored_samples_of_metric(&node, "latency")? > 0.0
         );
         ensure!(scrape_node_metric_value(&node, "isobar_storage_corruptions_total")? == 0.0);
     }

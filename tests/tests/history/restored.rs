@@ -10,7 +10,9 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 use tests::three_nodes;
 
-use crate::backup::{ensure_error_message_contains, format_server_url_flag, run_tsdb_restore_command, run_tsdb_command};
+use crate::backup::{
+    ensure_error_message_contains, format_server_url_flag, run_tsdb_command, run_tsdb_restore_command,
+};
 use crate::support::*;
 
 #[test]
@@ -41,7 +43,8 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     // bootstrap: it may be the only node that knows that their shards were already restored
     // earlier.
     let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
-    let (mut second, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
+    let (mut second, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
     second.poll_until_some(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
         Ok(node
@@ -51,7 +54,11 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
             .then_some(()))
     })?;
 
-    let mut nodes = vec![first, second, three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0];
+    let mut nodes = vec![
+        first,
+        second,
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &flags)?.0,
+    ];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
     nodes[1].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
@@ -146,8 +153,9 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         )
     };
     let outage_notification = |path: &str, status: &str| {
-        receivers
-            .find_notification_body(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
+        receivers.find_notification_body(path, |body| {
+            body["groupLabels"]["alertname"] == "Outage" && body["status"] == status
+        })
     };
     let is_quiet = |path: &str| {
         receivers.notifications_at(path).is_empty()
@@ -173,7 +181,10 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
-    ensure!(scrape_node_metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
+    ensure!(
+        scrape_node_metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")?
+            == 1.0
+    );
     ensure!(scrape_node_metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
     restored.poll_until_some(

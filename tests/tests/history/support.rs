@@ -86,7 +86,10 @@ impl History {
             }
 
             remote_write_series_to_node(node, &[counter, gauge, latency])?;
-            remote_write_series_to_node(node, &[new_series("temperature").with_float(self.start + DAY_MS / 2 + 777, 40.0)])?;
+            remote_write_series_to_node(
+                node,
+                &[new_series("temperature").with_float(self.start + DAY_MS / 2 + 777, 40.0)],
+            )?;
         }
         Ok(())
     }
@@ -141,7 +144,8 @@ impl History {
 }
 
 pub(crate) fn remote_write_series_to_node(node: &Node, series: &[Series]) -> Result<()> {
-    let response = send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(series))?;
+    let response =
+        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(series))?;
     ensure!(response.status == 204, "{} {}", response.status, response.text);
     Ok(())
 }

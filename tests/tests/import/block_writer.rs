@@ -60,7 +60,11 @@ fn encode_series_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec
 }
 
 /// Adds a block with the `external` labels of Thanos to `bucket`, and returns its directory.
-pub(crate) fn write_thanos_tsdb_block(bucket: &Path, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
+pub(crate) fn write_thanos_tsdb_block(
+    bucket: &Path,
+    external: &Value,
+    series: &[BlockSeries<'_>],
+) -> Result<PathBuf> {
     let mut segment = vec![0x85, 0xbd, 0x40, 0xdd, 1, 0, 0, 0];
     let mut symbols = Vec::new();
     let mut symbol_count = 0_u32;

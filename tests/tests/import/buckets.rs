@@ -289,7 +289,11 @@ fn importing_ha_replicas_duplicates_no_sparse_samples_for_any_block_length() -> 
                 ("flaky", flaky),
                 ("sporadic", sporadic_hours.map(|hour| (migration.start_ms + hour * HOUR, 1.0)).into()),
             ];
-            migration.write_series_as_thanos_blocks(&json!({"replica": replica.to_string()}), &series, block_length)?;
+            migration.write_series_as_thanos_blocks(
+                &json!({"replica": replica.to_string()}),
+                &series,
+                block_length,
+            )?;
         }
 
         let expected = [

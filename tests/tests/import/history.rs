@@ -159,10 +159,15 @@ fn generate_import_test_series(start: i64, job: &str, steps: Range<i64>) -> Vec<
 }
 
 /// Sends the samples half an hour at a time, because Prometheus rejects samples older than an hour.
-pub(crate) fn remote_write_historical_samples(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
-    steps
-        .step_by(120)
-        .try_for_each(|step| remote_write(address, None, &generate_import_test_series(start, job, step..step + 120)))
+pub(crate) fn remote_write_historical_samples(
+    address: &str,
+    start: i64,
+    job: &str,
+    steps: Range<i64>,
+) -> Result<()> {
+    steps.step_by(120).try_for_each(|step| {
+        remote_write(address, None, &generate_import_test_series(start, job, step..step + 120))
+    })
 }
 
 /// Reads all samples stored in Prometheus. Restores -0 in the series `special`: the response turns

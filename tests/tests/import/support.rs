@@ -123,7 +123,8 @@ impl Prometheus {
 }
 
 pub(crate) fn remote_write(address: &str, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response = send_write_request(&mut Client::new(address), Version::V2, tenant, &encode_remote_write_v2(series))?;
+    let response =
+        send_write_request(&mut Client::new(address), Version::V2, tenant, &encode_remote_write_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
@@ -188,8 +189,10 @@ pub(crate) type SamplesBySeries = BTreeMap<Labels, BTreeMap<i64, SampleBits>>;
 /// importer's chunk decoders is involved.
 pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) -> Result<Vec<u8>> {
     let match_all = [Matcher::new("__name__", MatchOp::Regex, ".+")?];
-    let request =
-        formats::remote_read::encode_remote_read_request(TimeRange::from_inclusive_bounds(0, 1 << 50), &match_all)?;
+    let request = formats::remote_read::encode_remote_read_request(
+        TimeRange::from_inclusive_bounds(0, 1 << 50),
+        &match_all,
+    )?;
     let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
     let (status, body) =
         Client::new(address).fetch_status_and_body("POST", "/api/v1/read", &headers, &request)?;
@@ -199,7 +202,8 @@ pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) ->
 
 pub(crate) fn read_all_samples(address: &str, tenant: Option<&str>) -> Result<SamplesBySeries> {
     let batch =
-        formats::remote_read::decode_remote_read_response(&fetch_remote_read_response(address, tenant)?, 0)?.batch;
+        formats::remote_read::decode_remote_read_response(&fetch_remote_read_response(address, tenant)?, 0)?
+            .batch;
     let mut contents = SamplesBySeries::new();
     for series in &batch.series {
         let floats = &batch.samples[series.samples.start as usize..series.samples.end as usize];

@@ -13,7 +13,10 @@ use tests::node::{Node, binary_path};
 use tests::peer::{ChildGuard, script_path};
 
 use super::browser::{self, Browser};
-use super::{js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
+use super::{
+    js_for_element_with_text, js_for_first_matching_element, open_and_check_page,
+    write_config_file_and_build_flag,
+};
 
 const RULES: &str = r#"
 groups:

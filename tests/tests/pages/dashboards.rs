@@ -11,7 +11,10 @@ use tests::node::Node;
 use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_request};
 
 use super::browser::{self, Browser};
-use super::{HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
+use super::{
+    HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element, open_and_check_page,
+    write_config_file_and_build_flag,
+};
 
 const CONFIG: &str = "global: {scrape_interval: 15s, evaluation_interval: 2s}
 isobar:
@@ -123,7 +126,11 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
     ] {
         browser.wait_for_js(&js_for_first_matching_element(selector))?;
     }
-    ensure!(browser.eval_js(&js_for_first_matching_element("main :is(img, script, [href^=javascript])"))?.is_null());
+    ensure!(
+        browser
+            .eval_js(&js_for_first_matching_element("main :is(img, script, [href^=javascript])"))?
+            .is_null()
+    );
     expect_tooltip_text(browser, "Heat", "10 in total")?;
     browser.wait_for_js("document.querySelectorAll('.cursor:not([hidden])').length === 3")?;
 
@@ -220,7 +227,8 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("test.json"), include_str!("dashboard.json"))?;
     std::fs::write(dir.path().join("broken.json"), "<html>")?;
-    let mut node = Node::start(&dir.path().join("data"), &[&write_config_file_and_build_flag(dir.path(), CONFIG)?])?;
+    let mut node =
+        Node::start(&dir.path().join("data"), &[&write_config_file_and_build_flag(dir.path(), CONFIG)?])?;
     let end = SystemClock::new().now_ms();
     ensure!(
         send_write_request(

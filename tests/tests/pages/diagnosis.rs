@@ -10,7 +10,10 @@ use tests::remote_write::{Version, encode_remote_write_v2, send_write_request};
 use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
-use super::{build_web_ui_test_series, js_for_element_with_text, js_for_first_matching_element, open_and_check_page, write_config_file_and_build_flag};
+use super::{
+    build_web_ui_test_series, js_for_element_with_text, js_for_first_matching_element, open_and_check_page,
+    write_config_file_and_build_flag,
+};
 
 const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
   {alert: Urgent, expr: vector(1), labels: {severity: critical}, annotations: {impact: No payments, runbook_url: 'docs/operate/runbooks.md#isobarnodedown'}},
@@ -25,7 +28,13 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
         three_nodes::start_cluster(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
     let now = SystemClock::new().now_ms();
     ensure!(
-        send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&build_web_ui_test_series(now)))?.status
+        send_write_request(
+            &mut nodes[0].client(),
+            Version::V2,
+            None,
+            &encode_remote_write_v2(&build_web_ui_test_series(now))
+        )?
+        .status
             == 204
     );
 
@@ -87,7 +96,11 @@ fn check_alerts_page_filters(browser: &mut Browser, node: &Node) -> Result<()> {
         ensure!(browser.eval_js("document.body.innerText.includes('Minor')")? == false, "{path}");
     }
     browser.wait_for_js(&js_for_element_with_text("a", "Graph"))?;
-    browser.wait_for_js(&js_for_first_matching_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
+    browser
+        .wait_for_js(&js_for_first_matching_element(
+            "a[href='manual?page=operate/runbooks.md#isobarnodedown']",
+        ))
+        .map(drop)
 }
 
 fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) -> Result<()> {

@@ -19,14 +19,19 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         "groups: [{name: g, interval: 1s, rules: [{alert: Down, expr: 'sum by (__region__) (vector(1))'}]}]";
     std::fs::write(dir.path().join("rules.yml"), rules)?;
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: team}\nreceivers: [{name: team}]")?;
-    let flag = write_config_file_and_build_flag(dir.path(), "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}")?;
+    let flag = write_config_file_and_build_flag(
+        dir.path(),
+        "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}",
+    )?;
 
     let eu = Node::start(&dir.path().join("eu"), &[&flag])?;
     let us = Node::start(&dir.path().join("us"), &[&flag])?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| format!("{{name: {name}, endpoints: ['http://{}']}}", node.address));
-    let flag =
-        write_config_file_and_build_flag(dir.path(), &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")))?;
+    let flag = write_config_file_and_build_flag(
+        dir.path(),
+        &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")),
+    )?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
     frontend.poll_until_some(Duration::from_secs(60), "both alerts fire", |node| {
         Ok((node.http_get("/api/v2/alerts")?.1.matches("Down").count() == 2).then_some(()))

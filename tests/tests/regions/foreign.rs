@@ -13,7 +13,7 @@ use tests::peer::{debian_prometheus_server_path, start_prometheus};
 use tests::sink::start_mock_server;
 use tests::wire::WriteRequest;
 
-use super::{instant_query_path, region_config_entry, start_frontend, send_remote_write_to_address};
+use super::{instant_query_path, region_config_entry, send_remote_write_to_address, start_frontend};
 
 #[test]
 fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {

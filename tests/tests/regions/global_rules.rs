@@ -12,8 +12,8 @@ use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, build_silence_json, instant_query_path, scrape_node_metric_value, region_config_entry,
-    request_json, start_standalone_frontend, send_remote_write_to_node,
+    REGIONS, TIMEOUT, build_silence_json, instant_query_path, region_config_entry, request_json,
+    scrape_node_metric_value, send_remote_write_to_node, start_standalone_frontend,
 };
 
 const STRICT_RULES: &str = "groups: [{name: strict, rules: [
@@ -137,7 +137,9 @@ fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
 #[test]
 fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
     let (federation, [ap, mut eu, mut us], frontend) = TestFederation::new()?;
-    [3_600_000, 0].into_iter().try_for_each(|ago| write_sample_of_errors_metric(&[&ap, &eu, &us], "a", 2.0, ago))?;
+    [3_600_000, 0]
+        .into_iter()
+        .try_for_each(|ago| write_sample_of_errors_metric(&[&ap, &eu, &us], "a", 2.0, ago))?;
     for node in [&mut eu, &mut us] {
         wait_until(node, "the alert on the recorded series fires", |node| {
             Ok(fetch_strict_alert_rule(node)?["state"] == "firing")
@@ -240,7 +242,8 @@ tests:
 #[test]
 fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Result<()> {
     let (federation, [ap, eu, mut us], frontend) = TestFederation::new()?;
-    let is_standby = |node: &Node| Ok(scrape_node_metric_value(node, "isobar_alerting_region_standby")? > 0.0);
+    let is_standby =
+        |node: &Node| Ok(scrape_node_metric_value(node, "isobar_alerting_region_standby")? > 0.0);
     // Any region reports itself as the alerting standby until it has evaluated its rules, so also
     // wait until region `eu` has stopped reporting that.
     let roles_are_settled = |us: &Node| {
@@ -329,7 +332,10 @@ fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed()
 
     ap.kill()?;
     wait_until(&mut eu, "the alert is unconfirmed", |node| {
-        Ok(scrape_node_metric_value(node, r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#)? == 1.0)
+        Ok(scrape_node_metric_value(
+            node,
+            r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#,
+        )? == 1.0)
     })?;
     let rule = eu.get_api_data("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"][0].take();
     ensure!(

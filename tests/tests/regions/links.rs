@@ -12,8 +12,8 @@ use tests::random_query::{QueryGenerator, Random, random_series};
 use tests::remote_write::{encode_remote_write_v1, memory_source_to_remote_write_series};
 
 use super::{
-    REGIONS, TIMEOUT, instant_query_path, region_config_entry, build_remote_write_body_for_region, start_frontend,
-    start_single_node, send_remote_write_to_node,
+    REGIONS, TIMEOUT, build_remote_write_body_for_region, instant_query_path, region_config_entry,
+    send_remote_write_to_node, start_frontend, start_single_node,
 };
 
 /// Makes the fault-injecting proxy forward its link number `link` to `node`, and returns the proxy
@@ -44,13 +44,19 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
         let mut region_series =
             memory_source_to_remote_write_series(&random_series(&mut Random::new(index as u64 + 1)))?;
         region_series.retain(|series| series.histograms.is_empty());
-        send_remote_write_to_node(&node, &tests::wire::compress_snappy(&encode_remote_write_v1(&region_series)))?;
+        send_remote_write_to_node(
+            &node,
+            &tests::wire::compress_snappy(&encode_remote_write_v1(&region_series)),
+        )?;
         // The reference store uses the label `__region`: unlike `__region__` it may be stored, and
         // it sorts to the same position among the other labels.
         region_series
             .iter_mut()
             .for_each(|series| series.labels = series.labels.with_label("__region", name));
-        send_remote_write_to_node(&reference, &tests::wire::compress_snappy(&encode_remote_write_v1(&region_series)))?;
+        send_remote_write_to_node(
+            &reference,
+            &tests::wire::compress_snappy(&encode_remote_write_v1(&region_series)),
+        )?;
         regions.push(region_config_entry(name, &put_node_behind_proxy(&proxy, index, &node)?, ""));
         proxy.set_link_faults_in_both_directions(LinkEnd::Client, LinkEnd::Node(index), &links[index]);
         nodes.push(node);
@@ -99,7 +105,10 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     let proxy = Proxy::new(2)?;
     let other = start_single_node(dir.path(), "other")?;
     for store in [&node, &other] {
-        send_remote_write_to_node(store, &build_remote_write_body_for_region(REGIONS[0], false, SystemClock::new().now_ms(), 1.0))?;
+        send_remote_write_to_node(
+            store,
+            &build_remote_write_body_for_region(REGIONS[0], false, SystemClock::new().now_ms(), 1.0),
+        )?;
     }
 
     let first = put_node_behind_proxy(&proxy, 0, &node)?;

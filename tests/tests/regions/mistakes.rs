@@ -11,8 +11,8 @@ use tests::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, instant_query_path, region_config_entry, start_frontend, start_single_node,
-    write_frontend_config, send_remote_write_to_node,
+    TIMEOUT, instant_query_path, region_config_entry, send_remote_write_to_node, start_frontend,
+    start_single_node, write_frontend_config,
 };
 
 fn write_sample_at(node: &Node, name: &str, value: f64, time: i64) -> Result<()> {

@@ -13,8 +13,8 @@ use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::wire::WriteRequest;
 
 use super::{
-    TIMEOUT, instant_query_path, scrape_node_metric_value, region_config_entry, start_standalone_frontend,
-    send_remote_write_to_address,
+    TIMEOUT, instant_query_path, region_config_entry, scrape_node_metric_value, send_remote_write_to_address,
+    start_standalone_frontend,
 };
 
 const INTERVAL_MS: i64 = 15_000;
@@ -271,7 +271,10 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
     let groups = fetch_json_from_frontend(&frontend, "/api/v2/alerts/groups")?;
     ensure!(groups[0]["alerts"][0]["fingerprint"] == alerts[0]["fingerprint"], "{groups}");
     for filter in ["filter=alertname%3DOther", "filter=__region__%3Dus", "active=false", "receiver=team"] {
-        ensure!(fetch_json_from_frontend(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
+        ensure!(
+            fetch_json_from_frontend(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]),
+            "{filter}"
+        );
     }
 
     drop(server);

@@ -13,8 +13,9 @@ use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::sink::start_mock_server;
 
 use super::{
-    REGIONS, ensure_frontend_results_match_reference, scrape_node_metric_value, region_config_entry, build_remote_write_body_for_region, start_single_node,
-    start_standalone_frontend, send_remote_write_to_address, send_remote_write_to_node,
+    REGIONS, build_remote_write_body_for_region, ensure_frontend_results_match_reference,
+    region_config_entry, scrape_node_metric_value, send_remote_write_to_address, send_remote_write_to_node,
+    start_single_node, start_standalone_frontend,
 };
 
 const PUSHDOWN_QUERIES: [&str; 9] = [
@@ -68,7 +69,10 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
         // Half of the series have their own `region` label, which is also an external label of the
         // server.
         [false, true].into_iter().try_for_each(|with_region_label| {
-            send_remote_write_to_address(&address, &build_remote_write_body_for_region(*region, with_region_label, now * 1_000, 0.1))
+            send_remote_write_to_address(
+                &address,
+                &build_remote_write_body_for_region(*region, with_region_label, now * 1_000, 0.1),
+            )
         })?;
         servers.push((region.0, address, process));
     }
@@ -102,7 +106,12 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
             ensure!(samples(&found) < samples(&expected), "{query} is not pushed down: {found}");
         }
     }
-    ensure!(scrape_node_metric_value(&pushdown_frontend, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
+    ensure!(
+        scrape_node_metric_value(
+            &pushdown_frontend,
+            "isobar_region_pushdown_fallbacks_total{region=\"eu\"}"
+        )? < 1.0
+    );
     Ok(())
 }
 
@@ -156,7 +165,10 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
     ensure_frontend_results_match_reference(&reference, &frontend, now)?;
     let fallbacks = |region| {
-        scrape_node_metric_value(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"))
+        scrape_node_metric_value(
+            &frontend,
+            &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"),
+        )
     };
     ensure!(fallbacks("eu")? > 10.0 && fallbacks("us")? < 1.0);
     Ok(())

@@ -8,8 +8,8 @@ use tests::node::Node;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, ensure_frontend_results_match_reference, instant_query_path, region_config_entry, build_remote_write_body_for_region,
-    start_frontend, start_single_node, send_remote_write_to_node,
+    REGIONS, TIMEOUT, build_remote_write_body_for_region, ensure_frontend_results_match_reference,
+    instant_query_path, region_config_entry, send_remote_write_to_node, start_frontend, start_single_node,
 };
 
 fn write_single_series(node: &Node, name: &str, samples: &[(i64, f64)]) -> Result<()> {

@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 use tests::node::Node;
 
 use super::{
-    REGIONS, TIMEOUT, build_silence_json, region_config_entry, build_remote_write_body_for_region, request_json,
-    start_single_node, start_standalone_frontend, write_frontend_config, send_remote_write_to_node,
+    REGIONS, TIMEOUT, build_remote_write_body_for_region, build_silence_json, region_config_entry,
+    request_json, send_remote_write_to_node, start_single_node, start_standalone_frontend,
+    write_frontend_config,
 };
 
 #[test]

@@ -305,7 +305,10 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
             }
             named.report_unknown_keys();
             if intervals.insert(name.clone(), times).is_some() {
-                top.report_error_at(item, format!("{description} {} is not unique", golang::quote_go_string(&name)));
+                top.report_error_at(
+                    item,
+                    format!("{description} {} is not unique", golang::quote_go_string(&name)),
+                );
             }
         }
     }
@@ -338,7 +341,9 @@ fn read_alertmanager_config_matchers(
             let value = if op == model::MatchOp::Regex { format!("^(?:{value})$") } else { value };
             match Matcher::new(&name, op, value) {
                 Ok(matcher) if is_valid_name => matchers.push(matcher),
-                Ok(_) => fields.report_error(key, format!("invalid label name {}", golang::quote_go_string(&name))),
+                Ok(_) => {
+                    fields.report_error(key, format!("invalid label name {}", golang::quote_go_string(&name)))
+                }
                 Err(error) => fields.report_error(key, error),
             }
         }
@@ -358,8 +363,18 @@ fn read_alertmanager_config_matchers(
 fn read_inhibit_rule(mut fields: MappingReader<'_>) -> InhibitRule {
     let rule = InhibitRule {
         name: fields.read_string("name").unwrap_or_default(),
-        source: read_alertmanager_config_matchers(&mut fields, "source_match", "source_match_re", "source_matchers"),
-        target: read_alertmanager_config_matchers(&mut fields, "target_match", "target_match_re", "target_matchers"),
+        source: read_alertmanager_config_matchers(
+            &mut fields,
+            "source_match",
+            "source_match_re",
+            "source_matchers",
+        ),
+        target: read_alertmanager_config_matchers(
+            &mut fields,
+            "target_match",
+            "target_match_re",
+            "target_matchers",
+        ),
         equal: fields.read_string_list("equal").unwrap_or_default(),
     };
     if rule.equal.iter().any(String::is_empty) {
@@ -375,7 +390,8 @@ fn read_root_route(
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
-    let route = read_alert_route_config(reader.mapping_reader(node, "config.plain"), None, receivers, intervals);
+    let route =
+        read_alert_route_config(reader.mapping_reader(node, "config.plain"), None, receivers, intervals);
 
     let fields = reader.mapping_reader(node, "config.plain");
     for (is_invalid, key, message) in [
@@ -429,8 +445,10 @@ fn read_alert_route_config(
     ] {
         *interval_names = fields.read_string_list(key).unwrap_or_default();
         for name in interval_names.iter().filter(|name| !intervals.contains_key(*name)) {
-            fields
-                .report_error(key, format!("undefined time interval {} used in route", golang::quote_go_string(name)));
+            fields.report_error(
+                key,
+                format!("undefined time interval {} used in route", golang::quote_go_string(name)),
+            );
         }
     }
 
@@ -476,7 +494,10 @@ fn read_route_group_by_labels(fields: &mut MappingReader<'_>, route: &mut Route)
             fields.report_error("group_by", "invalid label name \"\" in group_by list");
         }
         if !has_wildcard && names[..index].contains(name) {
-            fields.report_error("group_by", format!("duplicated label {} in group_by", golang::quote_go_string(name)));
+            fields.report_error(
+                "group_by",
+                format!("duplicated label {} in group_by", golang::quote_go_string(name)),
+            );
         }
     }
     route.group_by = if has_wildcard { None } else { Some(names) };

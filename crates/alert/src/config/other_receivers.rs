@@ -8,7 +8,10 @@ use super::receiver::{
     IncidentIo, Jira, JiraText, LegacyTeams, Mattermost, MattermostAttachment, Payload, Pushover,
     RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
-use super::services::{GlobalDefaults, IntegrationOptions, read_receiver_or_global_api_url, read_yaml_list_of_mappings, read_webhook_url};
+use super::services::{
+    GlobalDefaults, IntegrationOptions, read_receiver_or_global_api_url, read_webhook_url,
+    read_yaml_list_of_mappings,
+};
 use crate::yaml_reader::{AUTHORIZATION_KEYS, MappingReader};
 
 /// The defaults in `global` for the less common integrations.
@@ -50,7 +53,12 @@ impl ReceiverGlobals {
 }
 
 /// Passes `value` through, and reports the error `message` at `key` if it is missing.
-fn report_error_if_config_value_missing<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
+fn report_error_if_config_value_missing<T>(
+    fields: &MappingReader<'_>,
+    key: &str,
+    value: Option<T>,
+    message: &str,
+) -> Option<T> {
     if value.is_none() {
         fields.report_error(key, message);
     }
@@ -63,9 +71,19 @@ pub(super) fn read_pushover_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let user = fields.read_inline_or_file_secret("user_key", "user_key_file");
-    let user = report_error_if_config_value_missing(fields, "user_key", user, "one of user_key or user_key_file must be configured");
+    let user = report_error_if_config_value_missing(
+        fields,
+        "user_key",
+        user,
+        "one of user_key or user_key_file must be configured",
+    );
     let token = fields.read_inline_or_file_secret("token", "token_file");
-    let token = report_error_if_config_value_missing(fields, "token", token, "one of token or token_file must be configured");
+    let token = report_error_if_config_value_missing(
+        fields,
+        "token",
+        token,
+        "one of token or token_file must be configured",
+    );
 
     let html = fields.read_bool("html").unwrap_or(false);
     let monospace = fields.read_bool("monospace").unwrap_or(false);
@@ -141,7 +159,12 @@ pub(super) fn read_victorops_config(
         fields.report_error("custom_fields", message);
     }
 
-    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.victorops_url.as_ref(), "VictorOps");
+    let url = read_receiver_or_global_api_url(
+        fields,
+        "api_url",
+        global.other_receivers.victorops_url.as_ref(),
+        "VictorOps",
+    );
     Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom_fields: custom, key: key? })))
 }
 
@@ -160,7 +183,12 @@ pub(super) fn read_webex_config(
     if !fields.has_authorization() {
         fields.report_error("http_config", "missing webex_configs.http_config.authorization");
     }
-    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.webex_url.as_ref(), "Webex");
+    let url = read_receiver_or_global_api_url(
+        fields,
+        "api_url",
+        global.other_receivers.webex_url.as_ref(),
+        "Webex",
+    );
     Some(Service::Webex(Webex { url, texts }))
 }
 
@@ -195,7 +223,12 @@ pub(super) fn read_wechat_config(
         fields.report_error("message_type", message);
     }
 
-    let url = read_receiver_or_global_api_url(fields, "api_url", global.other_receivers.wechat_url.as_ref(), "Wechat");
+    let url = read_receiver_or_global_api_url(
+        fields,
+        "api_url",
+        global.other_receivers.wechat_url.as_ref(),
+        "Wechat",
+    );
     let is_markdown = kind == "markdown";
     Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp_id: corp? })))
 }
@@ -222,7 +255,8 @@ pub(super) fn read_incidentio_config(
     options.timeout = fields.read_timeout("timeout");
     let max_alerts = usize::try_from(fields.read_int("max_alerts")).unwrap_or(0);
     let url = fields.read_secret_url("url", "url_file");
-    let url = report_error_if_config_value_missing(fields, "url", url, "one of url or url_file must be configured");
+    let url =
+        report_error_if_config_value_missing(fields, "url", url, "one of url or url_file must be configured");
 
     let token = fields.read_inline_or_file_secret("alert_source_token", "alert_source_token_file");
     match (fields.has_authorization(), &token) {
@@ -325,7 +359,9 @@ pub(super) fn read_rocketchat_config(
     Some(Service::RocketChat(Box::new(RocketChat {
         url: fields.read_url("api_url").unwrap_or_else(|| global.other_receivers.rocketchat_url.clone()),
         texts,
-        fields: read_yaml_list_of_mappings(fields, "fields", |inner| read_chat_attachment_field_config(inner, short)),
+        fields: read_yaml_list_of_mappings(fields, "fields", |inner| {
+            read_chat_attachment_field_config(inner, short)
+        }),
         actions,
         user: user?,
         token: token?,
@@ -415,7 +451,11 @@ pub(super) fn read_mattermost_config(
 
 /// Reads the summary or description of a Jira issue: a plain template, or a section in which
 /// `enable_update: false` preserves manual edits.
-fn read_jira_summary_or_description(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
+fn read_jira_summary_or_description(
+    fields: &mut MappingReader<'_>,
+    key: &'static str,
+    default: &str,
+) -> JiraText {
     let is_section = fields.take_non_null_value(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
@@ -469,8 +509,16 @@ pub(super) fn read_jira_config(
         is_cloud: kind == "cloud" || kind == "auto" && host.ends_with("atlassian.net"),
         url,
         texts,
-        summary: read_jira_summary_or_description(fields, "summary", r#"{{ template "jira.default.summary" . }}"#),
-        description: read_jira_summary_or_description(fields, "description", r#"{{ template "jira.default.description" . }}"#),
+        summary: read_jira_summary_or_description(
+            fields,
+            "summary",
+            r#"{{ template "jira.default.summary" . }}"#,
+        ),
+        description: read_jira_summary_or_description(
+            fields,
+            "description",
+            r#"{{ template "jira.default.description" . }}"#,
+        ),
         labels,
         reopen_minutes: fields.read_duration("reopen_duration").unwrap_or(0) / 60_000,
         custom_fields: Payload::read_yaml_map_of_templates(fields, "fields"),

@@ -47,7 +47,10 @@ impl Payload {
     }
 
     /// Reads a mapping whose top-level keys are treated as strings, whatever their YAML type.
-    pub(super) fn read_yaml_map_of_templates(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
+    pub(super) fn read_yaml_map_of_templates(
+        fields: &mut MappingReader<'_>,
+        key: &str,
+    ) -> BTreeMap<String, Self> {
         let pairs = fields.read_key_value_pairs(key).iter();
         pairs
             .map(|(name, value)| {

@@ -257,7 +257,8 @@ fn read_slack_config(
     options.timeout = fields.read_timeout("timeout");
     let own_url = fields.read_secret_url("api_url", "api_url_file");
     let own_token = fields.read_inline_or_file_secret("app_token", "app_token_file");
-    let app_url = read_receiver_or_global_api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
+    let app_url =
+        read_receiver_or_global_api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
     if own_url.is_some() && own_token.is_some() {
         let message = "at most one of api_url/api_url_file & app_token/app_token_file must be configured";
         fields.report_error("app_token", message);
@@ -489,7 +490,8 @@ fn read_opsgenie_config(
         fields.report_error("api_key", "no global OpsGenie API Key set either inline or in a file");
     }
 
-    let mut url = read_receiver_or_global_api_url(fields, "api_url", global.opsgenie_url.as_ref(), "OpsGenie");
+    let mut url =
+        read_receiver_or_global_api_url(fields, "api_url", global.opsgenie_url.as_ref(), "OpsGenie");
     if !url.ends_with('/') {
         url.push('/');
     }

@@ -172,7 +172,8 @@ fn yaml_null_replaces_a_config_default_with_the_zero_value() {
     assert!(
         matches!(parse_receiver_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
     );
-    let config = Config::parse(&build_alertmanager_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
+    let config =
+        Config::parse(&build_alertmanager_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
     assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
 }
 
@@ -232,7 +233,8 @@ receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_i
 #[test]
 fn invalid_template_in_a_receiver_config_is_only_a_warning() {
     let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
-    let warnings = Config::parse(&build_alertmanager_config_yaml("", receiver), Path::new("")).unwrap().warnings;
+    let warnings =
+        Config::parse(&build_alertmanager_config_yaml("", receiver), Path::new("")).unwrap().warnings;
     assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
 }
 
@@ -251,9 +253,11 @@ fn teams_and_incidentio_receivers_inherit_the_global_proxy_but_not_the_bearer_to
 
 #[test]
 fn custom_webhook_payloads_omit_non_string_keys() {
-    let mut root =
-        parse_yaml(&build_alertmanager_config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]"))
-            .unwrap();
+    let mut root = parse_yaml(&build_alertmanager_config_yaml(
+        "",
+        "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]",
+    ))
+    .unwrap();
     let webhook =
         &mut get_or_insert_list(&mut get_or_insert_list(&mut root, "receivers")[0], "webhook_configs")[0];
     let Kind::Map(pairs) = &mut mapping_value_mut(webhook, "payload").unwrap().kind else {
@@ -307,8 +311,14 @@ fn alertmanager_config_errors_match_amtool_and_include_line_and_column() {
             &build_alertmanager_config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
             "4:23: no global PagerDuty URL set",
         ),
-        (&build_alertmanager_config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
-        (&build_alertmanager_config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
+        (
+            &build_alertmanager_config_yaml("smtp_smarthost: relay", ""),
+            "5:26: address relay: missing port in address",
+        ),
+        (
+            &build_alertmanager_config_yaml("smtp_tls_config: {min_version: TLS1}", ""),
+            "5:41: unknown TLS version: TLS1",
+        ),
         (
             &with_receiver("email_configs: [{tls_config: {insecure: true}}]"),
             "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",

@@ -3,14 +3,18 @@
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
 };
 use crate::config::Discord;
 
 const RED: i64 = 0x99_2d22;
 const GREEN: i64 = 0x2e_cc71;
 
-pub(super) fn build_discord_request(discord: &Discord, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_discord_request(
+    discord: &Discord,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str, limit: usize| {
         let text = context
             .renderer
@@ -43,8 +47,10 @@ pub(super) fn classify_discord_response(response: &ServiceResponse) -> RetryDeci
         return decision;
     }
     let json = response.body_json();
-    let retry_after =
-        json.as_map_entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::template_value_to_float);
+    let retry_after = json
+        .as_map_entries()
+        .and_then(|entries| entries.get("retry_after"))
+        .map(golang::humanize::template_value_to_float);
     match (decision, retry_after) {
         (RetryDecision::Retry(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
             // The cast to `i64` saturates, so a huge `retry_after` cannot overflow.

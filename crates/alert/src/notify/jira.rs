@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, json_object_without_empty_values, truncate_chars};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, json_object_without_empty_values, truncate_chars,
+};
 use crate::config::Jira;
 
 /// The sequence of Jira requests for one notification. Each response determines the next request.
@@ -51,7 +53,10 @@ pub(super) fn build_jira_request_sequence(
     let reopen = render_field("reopen_transition")?;
     let wont_fix = render_field("wont_fix_resolution")?;
     if !wont_fix.is_empty() {
-        jql.push_str(&format!("(resolution is EMPTY or resolution != {}) and ", golang::quote_go_string(&wont_fix)));
+        jql.push_str(&format!(
+            "(resolution is EMPTY or resolution != {}) and ",
+            golang::quote_go_string(&wont_fix)
+        ));
     }
     if is_firing && !reopen.is_empty() && jira.reopen_minutes > 0 {
         let minutes = jira.reopen_minutes;
@@ -91,8 +96,9 @@ pub(super) fn build_jira_request_sequence(
         labels.push(render("labels", label)?);
     }
     labels.sort();
-    let name_object =
-        |name: String| if name.is_empty() { Value::Nil } else { json_object_without_empty_values([("name", name.into())]) };
+    let name_object = |name: String| {
+        if name.is_empty() { Value::Nil } else { json_object_without_empty_values([("name", name.into())]) }
+    };
 
     let description = truncate_chars(&render("description", &jira.description.template)?, 32_767);
     let description = match api_url.ends_with("/3") && !description.trim().is_empty() {
@@ -123,7 +129,8 @@ pub(super) fn build_jira_request_sequence(
         let text_fields = text_fields.iter().filter(|(.., update)| !is_update || *update);
         let issue_fields =
             standard_fields.iter().cloned().chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
-        let mut issue_fields = json_object_without_empty_values(issue_fields).as_map_entries().cloned().unwrap_or_default();
+        let mut issue_fields =
+            json_object_without_empty_values(issue_fields).as_map_entries().cloned().unwrap_or_default();
         issue_fields.extend(fields.clone());
         json_object_without_empty_values([("fields", Value::new_untyped_map(issue_fields))])
     };
@@ -211,7 +218,10 @@ impl JiraExchange {
                         "can't find transition {transition} for issue {key}"
                     )));
                 };
-                let body = json_object_without_empty_values([("transition", json_object_without_empty_values([("id", text(&found, &["id"]).into())]))]);
+                let body = json_object_without_empty_values([(
+                    "transition",
+                    json_object_without_empty_values([("id", text(&found, &["id"]).into())]),
+                )]);
                 self.build_jira_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
             }
             Step::Finished => Ok(None),

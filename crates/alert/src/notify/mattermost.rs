@@ -94,7 +94,14 @@ pub(super) fn build_mattermost_request(
         ("icon_emoji", render_field("icon_emoji")?),
         ("type", render_field("type")?),
         ("attachments", Value::new_untyped_list(attachments)),
-        ("props", if card.is_empty() { Value::Nil } else { json_object_without_empty_values([("card", card.into())]) }),
+        (
+            "props",
+            if card.is_empty() {
+                Value::Nil
+            } else {
+                json_object_without_empty_values([("card", card.into())])
+            },
+        ),
         ("priority", priority),
     ]);
 

@@ -184,7 +184,9 @@ pub fn build_notification_message(
     match &integration.service {
         Service::Webhook(webhook) => single(webhook::build_webhook_request(webhook, &context)),
         Service::Slack(slack) => single(slack::build_slack_message_request(slack, &context)),
-        Service::PagerDuty(pagerduty) => single(pagerduty::build_pagerduty_event_request(pagerduty, &context)),
+        Service::PagerDuty(pagerduty) => {
+            single(pagerduty::build_pagerduty_event_request(pagerduty, &context))
+        }
         Service::Teams(teams) => single(teams::build_teams_request(teams, &context)),
         Service::Telegram(telegram) => single(telegram::build_telegram_request(telegram, &context)),
         Service::Discord(discord) => single(discord::build_discord_request(discord, &context)),
@@ -214,7 +216,9 @@ pub fn build_notification_message(
 pub fn classify_notification_response(service: &Service, response: &ServiceResponse) -> RetryDecision {
     match service {
         Service::Slack(_) => slack::classify_slack_response_for_retry(response),
-        Service::PagerDuty(pagerduty) => pagerduty::classify_pagerduty_response_for_retry(pagerduty, response),
+        Service::PagerDuty(pagerduty) => {
+            pagerduty::classify_pagerduty_response_for_retry(pagerduty, response)
+        }
         Service::Telegram(_) => telegram::classify_telegram_response(response),
         Service::Discord(_) => discord::classify_discord_response(response),
         Service::IncidentIo(_) => classify_delivery_by_http_status(response, &response.error_details()),

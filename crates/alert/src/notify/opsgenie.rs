@@ -27,8 +27,10 @@ pub(super) fn build_opsgenie_requests(
 
     let mut requests = Vec::new();
     if context.data.notification_status() == "resolved" {
-        requests
-            .push(context.json_post_request(alias_url("close"), &json_object_without_empty_values([("source", source.into())]))?);
+        requests.push(context.json_post_request(
+            alias_url("close"),
+            &json_object_without_empty_values([("source", source.into())]),
+        )?);
     } else {
         let message = render_field("message", 130)?;
         let description = render_field("description", 15_000)?;
@@ -56,8 +58,10 @@ pub(super) fn build_opsgenie_requests(
 
         if opsgenie.update_alerts {
             for (part, value) in [("message", message), ("description", description)] {
-                let request =
-                    context.json_post_request(alias_url(part), &json_object_without_empty_values([(part, value.into())]))?;
+                let request = context.json_post_request(
+                    alias_url(part),
+                    &json_object_without_empty_values([(part, value.into())]),
+                )?;
                 requests.push(Request { method: "PUT", ..request });
             }
         }
@@ -122,8 +126,9 @@ fn render_responders(
 
         if kind == "teams" {
             let teams = name.split(',').filter(|team| !team.is_empty());
-            responders
-                .extend(teams.map(|team| json_object_without_empty_values([("name", team.into()), ("type", "team".into())])));
+            responders.extend(teams.map(|team| {
+                json_object_without_empty_values([("name", team.into()), ("type", "team".into())])
+            }));
         } else {
             let pairs = [
                 ("id", id.into()),

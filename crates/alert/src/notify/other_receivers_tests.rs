@@ -3,8 +3,8 @@
 use serde_json::{Value as Json, json};
 
 use super::tests::{
-    NOW, alert_with_summary, build_receiver_message, build_single_notification_request, char_count, mock_notification_service_response,
-    oversized_alerts,
+    NOW, alert_with_summary, build_receiver_message, build_single_notification_request, char_count,
+    mock_notification_service_response, oversized_alerts,
 };
 use super::*;
 use crate::alert::Alert;
@@ -60,7 +60,11 @@ fn pushover_form_respects_length_limits() {
         let count = |name: &str| form_field_value(&pairs, name).chars().count();
         assert!((1..=1024).contains(&count("message")) && count("title") <= 250 && count("url") <= 512);
         assert_eq!(
-            (form_field_value(&pairs, "priority"), form_field_value(&pairs, "retry"), form_field_value(&pairs, "expire")),
+            (
+                form_field_value(&pairs, "priority"),
+                form_field_value(&pairs, "retry"),
+                form_field_value(&pairs, "expire")
+            ),
             ("2", "30", "10800")
         );
         assert_eq!(form_field_value(&pairs, "user"), "u");
@@ -91,7 +95,10 @@ fn mock_pushover(request: &Request) -> ServiceResponse {
         (count("message") <= 1024, "message is too long"),
         (count("title") <= 250, "title is too long"),
         (count("url") <= 512 && count("url_title") <= 100, "url is too long"),
-        (["", "-2", "-1", "0", "1", "2"].contains(&form_field_value(&pairs, "priority")), "priority is invalid"),
+        (
+            ["", "-2", "-1", "0", "1", "2"].contains(&form_field_value(&pairs, "priority")),
+            "priority is invalid",
+        ),
         (!is_emergency || number("retry").is_some_and(|s| s >= 30), "retry must be at least 30 seconds"),
         (
             !is_emergency || number("expire").is_some_and(|s| (1..=10_800).contains(&s)),
@@ -108,9 +115,14 @@ fn mock_pushover(request: &Request) -> ServiceResponse {
     .collect();
 
     match errors.as_slice() {
-        [] if is_emergency => mock_notification_service_response(200, r#"{"status":1,"request":"r","receipt":"e"}"#),
+        [] if is_emergency => {
+            mock_notification_service_response(200, r#"{"status":1,"request":"r","receipt":"e"}"#)
+        }
         [] => mock_notification_service_response(200, r#"{"status":1,"request":"r"}"#),
-        errors => mock_notification_service_response(400, &json!({"status": 0, "request": "r", "errors": errors}).to_string()),
+        errors => mock_notification_service_response(
+            400,
+            &json!({"status": 0, "request": "r", "errors": errors}).to_string(),
+        ),
     }
 }
 
@@ -143,8 +155,11 @@ fn pushover_requests_satisfy_the_api_constraints() {
     }
 
     let is_emergency = |alerts: &[Alert]| {
-        let (_, requests) =
-            send_notification_to_mock_service(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
+        let (_, requests) = send_notification_to_mock_service(
+            &format!("pushover_configs: [{{{keys}}}]"),
+            alerts,
+            mock_pushover,
+        );
         requests[0].contains("priority=2")
     };
     assert!(
@@ -171,7 +186,10 @@ fn pushover_requests_satisfy_the_api_constraints() {
         decision_for(&receiver, &|_| mock_notification_service_response(429, quota_exceeded)),
         retry_after(60_000, "429: application has reached its limit")
     );
-    assert_eq!(decision_for(&receiver, &|_| mock_notification_service_response(502, "<html>")), retry_after(5_000, "502"));
+    assert_eq!(
+        decision_for(&receiver, &|_| mock_notification_service_response(502, "<html>")),
+        retry_after(5_000, "502")
+    );
 }
 
 #[test]
@@ -210,9 +228,17 @@ fn victorops_and_chat_payloads_have_the_expected_json() {
     assert_eq!(request.headers, [("x-auth-token", Secret::new("t")), ("x-user-id", Secret::new("u"))]);
     assert_eq!((&json["channel"], &json["attachments"][0]["color"]), (&json!("#x"), &json!("red")));
 
-    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(200, r#"{"success":true}"#)), RetryDecision::Done);
-    let rejected =
-        classify_notification_response(&service, &mock_notification_service_response(200, r#"{"success":false,"error":"error-not-allowed"}"#));
+    assert_eq!(
+        classify_notification_response(
+            &service,
+            &mock_notification_service_response(200, r#"{"success":true}"#)
+        ),
+        RetryDecision::Done
+    );
+    let rejected = classify_notification_response(
+        &service,
+        &mock_notification_service_response(200, r#"{"success":false,"error":"error-not-allowed"}"#),
+    );
     assert_eq!(rejected, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
 }
 
@@ -224,7 +250,10 @@ fn oversized_incidentio_event_is_reduced_to_one_alert() {
     assert!(request.body.len() <= 512 << 10);
     assert_eq!((json["alerts"].as_array().map(Vec::len), &json["truncatedAlerts"]), (Some(1), &json!(199)));
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer t"))]);
-    let rejected = classify_notification_response(&service, &mock_notification_service_response(401, r#"{"message":"no","errors":["a","b"]}"#));
+    let rejected = classify_notification_response(
+        &service,
+        &mock_notification_service_response(401, r#"{"message":"no","errors":["a","b"]}"#),
+    );
     assert_eq!(rejected, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
 }
 
@@ -233,7 +262,9 @@ fn wechat_notification_requests_an_access_token_first() {
     let receiver =
         "wechat_configs: [{api_secret: s, corp_id: c, to_user: '@all', agent_id: '1', api_url: 'http://w/'}]";
     let service = |request: &Request| match request.method {
-        "GET" => mock_notification_service_response(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
+        "GET" => {
+            mock_notification_service_response(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#)
+        }
         _ => mock_notification_service_response(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
 
@@ -259,18 +290,22 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     let receiver = "jira_configs: [{api_url: 'http://j/rest/api/2', project: OPS, issue_type: Bug, labels: [x], resolve_transition: Done, reopen_transition: Reopen, reopen_duration: 1h, summary: {enable_update: false}, fields: {customfield_1: {value: '{{ .Status }}'}}}]";
     let service = |search_result: &'static str| {
         move |request: &Request| match (request.method, request.url.expose().ends_with("/transitions")) {
-            ("GET", _) => {
-                mock_notification_service_response(200, r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#)
-            }
+            ("GET", _) => mock_notification_service_response(
+                200,
+                r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#,
+            ),
             ("PUT", _) | (_, true) => mock_notification_service_response(204, ""),
-            _ if request.url.expose().ends_with("/search") => mock_notification_service_response(200, search_result),
+            _ if request.url.expose().ends_with("/search") => {
+                mock_notification_service_response(200, search_result)
+            }
             _ => mock_notification_service_response(201, r#"{"key":"OPS-1"}"#),
         }
     };
 
     let firing = [alert_with_summary("a", i64::MAX)];
     let resolved = [alert_with_summary("a", NOW - 1)];
-    let (decision, requests) = send_notification_to_mock_service(receiver, &firing, service(r#"{"issues":[]}"#));
+    let (decision, requests) =
+        send_notification_to_mock_service(receiver, &firing, service(r#"{"issues":[]}"#));
     assert_eq!((decision, requests.len()), (RetryDecision::Done, 2));
     assert!(
         requests[0].contains(r"resolutiondate \u003e= -60m")
@@ -292,8 +327,14 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     assert_eq!(requests[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
 
     let closed = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"done"}}}}]}"#;
-    assert!(send_notification_to_mock_service(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
-    assert_eq!(send_notification_to_mock_service(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
+    assert!(
+        send_notification_to_mock_service(receiver, &firing, service(closed)).1[3]
+            .ends_with(r#"{"id":"6"}}"#)
+    );
+    assert_eq!(
+        send_notification_to_mock_service(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(),
+        1
+    );
 }
 
 #[test]
@@ -320,7 +361,10 @@ fn sns_request_is_a_form_encoded_publish_action() {
 
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
     let rejected = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
-    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(404, error)), rejected);
+    assert_eq!(
+        classify_notification_response(&service, &mock_notification_service_response(404, error)),
+        rejected
+    );
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
 };
 use crate::config::{PagerDuty, TemplateFields};
 
@@ -19,7 +20,10 @@ const V1_URL: &str = "https://events.pagerduty.com/generic/2010-04-15/create_eve
 /// The severities that PagerDuty accepts.
 const SEVERITIES: [&str; 4] = ["critical", "error", "warning", "info"];
 
-pub(super) fn build_pagerduty_event_request(pagerduty: &PagerDuty, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_pagerduty_event_request(
+    pagerduty: &PagerDuty,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str| {
         context
             .renderer
@@ -137,7 +141,10 @@ fn render_pagerduty_images_or_links(
 
 /// Classifies a PagerDuty response. The body of a 400 explains why the event is invalid, and API v1
 /// signals rate limiting with 403.
-pub(super) fn classify_pagerduty_response_for_retry(pagerduty: &PagerDuty, response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_pagerduty_response_for_retry(
+    pagerduty: &PagerDuty,
+    response: &ServiceResponse,
+) -> RetryDecision {
     let mut details = String::new();
     if response.status == 400 {
         let json = response.body_json();

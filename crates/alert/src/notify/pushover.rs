@@ -2,7 +2,8 @@
 
 use super::telegram::html_to_plain_text;
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form,
+    truncate_chars,
 };
 use crate::config::Pushover;
 

@@ -4,7 +4,8 @@ use golang::Value;
 use http_client::Secret;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
 };
 use crate::config::RocketChat;
 
@@ -36,7 +37,8 @@ pub(super) fn build_rocketchat_request(
         actions.push(json_object_without_empty_values(pairs));
     }
 
-    let list_or_nil = |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) };
+    let list_or_nil =
+        |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) };
     let title = render(rocketchat.texts.get("title")).map_err(|error| format!("title: {error}"))?;
     let attachment = json_object_without_empty_values([
         ("title", truncate_chars(&title, 1024).into()),

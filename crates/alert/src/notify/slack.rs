@@ -7,7 +7,8 @@ use golang::{Mode, Value};
 use http_client::Secret;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
 };
 use crate::config::{Slack, TemplateFields};
 use crate::template_data::TemplateData;
@@ -147,7 +148,9 @@ fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> V
         if let Some(confirm) = &action.confirm {
             pairs.push((
                 "confirm",
-                json_object_without_empty_values(renderer.render_fields(confirm, &["title", "text", "ok_text", "dismiss_text"])),
+                json_object_without_empty_values(
+                    renderer.render_fields(confirm, &["title", "text", "ok_text", "dismiss_text"]),
+                ),
             ));
         }
         actions.push(json_object_without_empty_values(pairs));
@@ -169,10 +172,14 @@ fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> V
     Value::new_untyped_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-pub(super) fn build_slack_message_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_slack_message_request(
+    slack: &Slack,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let mut renderer =
         FieldRenderer { context, markup_mode: select_slack_escaping_mode(context.data), has_failed: false };
-    let mut pairs = vec![("attachments", Value::new_untyped_list(vec![render_slack_attachment(slack, &mut renderer)]))];
+    let mut pairs =
+        vec![("attachments", Value::new_untyped_list(vec![render_slack_attachment(slack, &mut renderer)]))];
     pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
     pairs.push((
         "text",
@@ -284,7 +291,8 @@ mod tests {
                 "{template}"
             );
         }
-        let linked = render_slack_message_json(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
+        let linked =
+            render_slack_message_json(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
         assert_eq!(linked["attachments"][0]["title_link"], "http://x/<!channel>");
     }
 

@@ -2,7 +2,8 @@
 //! endpoint if it has no URL.
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form,
+    truncate_chars,
 };
 use crate::config::Sns;
 

@@ -45,8 +45,10 @@ pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -
             ("contentType", "application/vnd.microsoft.card.adaptive".into()),
             ("content", card),
         ]);
-        let body =
-            json_object_without_empty_values([("type", "message".into()), ("attachments", Value::new_untyped_list(vec![attachment]))]);
+        let body = json_object_without_empty_values([
+            ("type", "message".into()),
+            ("attachments", Value::new_untyped_list(vec![attachment])),
+        ]);
 
         let request = context.json_post_request(url.as_str(), &body)?;
         let excess_bytes = request.body.len().saturating_sub(MAX_MESSAGE_BYTES);

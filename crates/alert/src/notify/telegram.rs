@@ -3,7 +3,8 @@
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    json_object_without_empty_values, truncate_chars,
 };
 use crate::config::Telegram;
 

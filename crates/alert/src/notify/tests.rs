@@ -67,7 +67,12 @@ fn build_message_with_previous_id(
         since: NOW,
         previous_message_id: message_id,
     };
-    build_notification_message(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
+    build_notification_message(
+        integration,
+        &data,
+        "{}:{alertname=\"HighLoad\"}",
+        &NotificationTemplates::new([]).unwrap(),
+    )
 }
 
 fn build_notification_http_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
@@ -80,7 +85,10 @@ fn build_notification_http_requests(receiver: &str, alerts: &[Alert]) -> (Servic
     (service, requests.into_iter().map(with_json).collect())
 }
 
-pub(super) fn build_single_notification_request(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) {
+pub(super) fn build_single_notification_request(
+    receiver: &str,
+    alerts: &[Alert],
+) -> (Service, Request, Json) {
     let (service, mut requests) = build_notification_http_requests(receiver, alerts);
     assert_eq!(requests.len(), 1);
     let (request, json) = requests.remove(0);
@@ -109,8 +117,10 @@ pub(super) fn oversized_alerts() -> Vec<Alert> {
 #[test]
 fn webhook_payload_matches_alertmanager() {
     let alerts = [alert_with_summary("a", i64::MAX), alert_with_summary("b", NOW - 1000)];
-    let (service, request, json) =
-        build_single_notification_request("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
+    let (service, request, json) = build_single_notification_request(
+        "webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]",
+        &alerts,
+    );
 
     assert_eq!(request.url.expose(), "http://w/firing");
     let expected = json!({
@@ -128,13 +138,23 @@ fn webhook_payload_matches_alertmanager() {
     });
     assert_eq!(json, expected);
 
-    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(204, "")), RetryDecision::Done);
+    assert_eq!(
+        classify_notification_response(&service, &mock_notification_service_response(204, "")),
+        RetryDecision::Done
+    );
     assert!(
         matches!(classify_notification_response(&service, &mock_notification_service_response(503, "busy")), RetryDecision::Retry(None, error) if error == "unexpected status code 503: busy")
     );
-    assert!(matches!(classify_notification_response(&service, &mock_notification_service_response(404, "")), RetryDecision::Failed(_)));
-    let rate_limited = ServiceResponse { retry_after: "7".into(), ..mock_notification_service_response(429, "") };
-    assert!(matches!(classify_notification_response(&service, &rate_limited), RetryDecision::Retry(Some(7000), _)));
+    assert!(matches!(
+        classify_notification_response(&service, &mock_notification_service_response(404, "")),
+        RetryDecision::Failed(_)
+    ));
+    let rate_limited =
+        ServiceResponse { retry_after: "7".into(), ..mock_notification_service_response(429, "") };
+    assert!(matches!(
+        classify_notification_response(&service, &rate_limited),
+        RetryDecision::Retry(Some(7000), _)
+    ));
 
     let (.., json) = build_single_notification_request(
         "webhook_configs: [{url: 'http://w', max_alerts: 1, payload: {s: '{{ .Status }}', count: '{{ len .Alerts }}'}}]",
@@ -179,8 +199,10 @@ fn slack_message_respects_limits_and_responses_are_classified() {
         assert_eq!(classify_notification_response(&service, &response), expected);
     }
 
-    let (_, request, _) =
-        build_single_notification_request("slack_configs: [{app_token: xoxb-1}]", &[alert_with_summary("a", i64::MAX)]);
+    let (_, request, _) = build_single_notification_request(
+        "slack_configs: [{app_token: xoxb-1}]",
+        &[alert_with_summary("a", i64::MAX)],
+    );
     assert_eq!(request.url.expose(), "https://slack.com/api/chat.postMessage");
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer xoxb-1"))]);
 }
@@ -188,11 +210,14 @@ fn slack_message_respects_limits_and_responses_are_classified() {
 #[test]
 fn slack_updates_the_previous_message() {
     let receiver = "slack_configs: [{api_url: 'https://slack.com/api/chat.postMessage', channel: '#a', update_message: true, http_config: {authorization: {credentials: xoxb-1}}}]";
-    let (service, request, json) = build_single_notification_request(receiver, &[alert_with_summary("a", i64::MAX)]);
+    let (service, request, json) =
+        build_single_notification_request(receiver, &[alert_with_summary("a", i64::MAX)]);
     assert!(request.url.expose().ends_with("/chat.postMessage") && json["channel"] == "#a");
 
-    let message_id =
-        accepted_notification_message_id(&service, &mock_notification_service_response(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#));
+    let message_id = accepted_notification_message_id(
+        &service,
+        &mock_notification_service_response(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#),
+    );
     assert_eq!(message_id, "C1 17.5");
 
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
@@ -240,7 +265,10 @@ fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     }
 
     if errors.is_empty() {
-        return mock_notification_service_response(202, r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#);
+        return mock_notification_service_response(
+            202,
+            r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#,
+        );
     }
     mock_notification_service_response(
         400,
@@ -254,13 +282,20 @@ fn pagerduty_events_pass_api_validation() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
     let (service, request, trigger_event) =
         build_single_notification_request(receiver, &[alert_with_summary("a", i64::MAX)]);
-    assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &trigger_event)), RetryDecision::Done);
+    assert_eq!(
+        classify_notification_response(&service, &mock_pagerduty(&request, &trigger_event)),
+        RetryDecision::Done
+    );
     assert_eq!(trigger_event["payload"]["custom_details"]["num_firing"], 1);
     assert_eq!(trigger_event["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
     assert_eq!(trigger_event["links"], json!([{"href": "http://x", "text": "y"}]));
 
-    let (_, request, resolved) = build_single_notification_request(receiver, &[alert_with_summary("a", NOW - 1)]);
-    assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &resolved)), RetryDecision::Done);
+    let (_, request, resolved) =
+        build_single_notification_request(receiver, &[alert_with_summary("a", NOW - 1)]);
+    assert_eq!(
+        classify_notification_response(&service, &mock_pagerduty(&request, &resolved)),
+        RetryDecision::Done
+    );
     assert_eq!(
         (&resolved["event_action"], &resolved["dedup_key"]),
         (&json!("resolve"), &trigger_event["dedup_key"])
@@ -269,7 +304,10 @@ fn pagerduty_events_pass_api_validation() {
     let invalid_severity = receiver.replace("{{ .CommonLabels.severity }}", "page");
     for alerts in [oversized_alerts(), vec![alert_with_summary("", i64::MAX)]] {
         let (_, request, event) = build_single_notification_request(&invalid_severity, &alerts);
-        assert_eq!(classify_notification_response(&service, &mock_pagerduty(&request, &event)), RetryDecision::Done);
+        assert_eq!(
+            classify_notification_response(&service, &mock_pagerduty(&request, &event)),
+            RetryDecision::Done
+        );
     }
 
     let (service, request, event) = build_single_notification_request(
@@ -282,13 +320,18 @@ fn pagerduty_events_pass_api_validation() {
         RetryDecision::Failed(error.into())
     );
 
-    let (service, request, event) =
-        build_single_notification_request("pagerduty_configs: [{service_key: k}]", &[alert_with_summary("a", i64::MAX)]);
+    let (service, request, event) = build_single_notification_request(
+        "pagerduty_configs: [{service_key: k}]",
+        &[alert_with_summary("a", i64::MAX)],
+    );
     assert!(
         request.url.expose().ends_with("create_event.json")
             && event["incident_key"] == trigger_event["dedup_key"]
     );
-    assert!(matches!(classify_notification_response(&service, &mock_notification_service_response(403, "")), RetryDecision::Retry(..)));
+    assert!(matches!(
+        classify_notification_response(&service, &mock_notification_service_response(403, "")),
+        RetryDecision::Retry(..)
+    ));
 }
 
 #[test]
@@ -347,7 +390,8 @@ fn teams_cards_respect_the_size_limit() {
 #[test]
 fn telegram_messages_are_truncated_and_escaped() {
     let receiver = "telegram_configs: [{bot_token: '1:a', chat_id: -100, message_thread_id: 3}]";
-    let (service, request, json) = build_single_notification_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
+    let (service, request, json) =
+        build_single_notification_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://api.telegram.org/bot1:a/sendMessage");
     assert_eq!((&json["chat_id"], &json["parse_mode"]), (&json!(-100), &json!("HTML")));
     assert!(json["text"].as_str().unwrap().contains("a&lt;b&gt;&amp;"));
@@ -361,7 +405,10 @@ fn telegram_messages_are_truncated_and_escaped() {
         matches!(classify_notification_response(&service, &mock_notification_service_response(429, rate_limited)), RetryDecision::Retry(Some(5000), error) if error.contains("Too Many Requests"))
     );
     assert_eq!(
-        classify_notification_response(&service, &mock_notification_service_response(200, r#"{"ok":true,"result":{}}"#)),
+        classify_notification_response(
+            &service,
+            &mock_notification_service_response(200, r#"{"ok":true,"result":{}}"#)
+        ),
         RetryDecision::Done
     );
 }
@@ -381,10 +428,16 @@ fn discord_embeds_respect_length_limits() {
     assert!(char_count(&embed["title"]) + char_count(&embed["description"]) <= 6000);
 
     assert!(matches!(
-        classify_notification_response(&service, &mock_notification_service_response(429, r#"{"retry_after": 0.25, "global": false}"#)),
+        classify_notification_response(
+            &service,
+            &mock_notification_service_response(429, r#"{"retry_after": 0.25, "global": false}"#)
+        ),
         RetryDecision::Retry(Some(250), _)
     ));
-    assert_eq!(classify_notification_response(&service, &mock_notification_service_response(204, "")), RetryDecision::Done);
+    assert_eq!(
+        classify_notification_response(&service, &mock_notification_service_response(204, "")),
+        RetryDecision::Done
+    );
 }
 
 #[test]

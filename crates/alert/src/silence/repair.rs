@@ -92,8 +92,11 @@ impl LatestSilences {
             };
 
             if is_missed {
-                let silence =
-                    if is_in_scope { latest.clone() } else { latest.copy_that_mutes_only_global_alerts(origin) };
+                let silence = if is_in_scope {
+                    latest.clone()
+                } else {
+                    latest.copy_that_mutes_only_global_alerts(origin)
+                };
                 missed.entry(tenant.clone()).or_default().push(silence);
             }
         }

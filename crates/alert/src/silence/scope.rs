@@ -198,7 +198,9 @@ impl Silence {
     /// Whether `matchers`, which must be this silence's, match an alert with `labels` within the
     /// silence's scope.
     pub(super) fn matches_within_scope(&self, matchers: &[Matcher], labels: &Labels) -> bool {
-        let Some(regions) = has_global_rule_scope_label(labels).then(|| self.scope().source_regions).flatten() else {
+        let Some(regions) =
+            has_global_rule_scope_label(labels).then(|| self.scope().source_regions).flatten()
+        else {
             return all_matchers_match(matchers, labels);
         };
         let label = |name: &str| labels.get(name).unwrap_or_default();

@@ -256,8 +256,10 @@ impl State {
         }
 
         let last_entry = self.log.get(&key);
-        let alerts: Vec<&Alert> =
-            alerts.iter().filter(|alert| !self.is_alert_too_old_for_first_notification(alert, last_entry, now)).collect();
+        let alerts: Vec<&Alert> = alerts
+            .iter()
+            .filter(|alert| !self.is_alert_too_old_for_first_notification(alert, last_entry, now))
+            .collect();
         let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
             alerts.iter().partition(|alert| alert.is_resolved(now));
         let repeat = self.effective_repeat_interval(due, integration, &firing);
@@ -319,7 +321,8 @@ impl State {
         integration: &Integration,
         firing: &[&Alert],
     ) -> i64 {
-        let mut confirmed = firing.iter().filter(|alert| self.is_alert_confirmed_by_rule_evaluation(alert)).peekable();
+        let mut confirmed =
+            firing.iter().filter(|alert| self.is_alert_confirmed_by_rule_evaluation(alert)).peekable();
         // A repeat notification implies that the incident is ongoing, so it needs at least one
         // alert that an evaluation has confirmed.
         if confirmed.peek().is_none() {

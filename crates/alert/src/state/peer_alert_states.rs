@@ -92,7 +92,9 @@ impl State {
     /// Returns the states of this region's global alerts, for other regions to merge.
     pub(super) fn multi_region_alert_states_in_this_region(&self, now: i64) -> Findings {
         let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::has_global_rule_scope_label(&id.1)) {
+        for (id, group) in
+            self.groups.iter().filter(|(id, _)| model::scope::has_global_rule_scope_label(&id.1))
+        {
             let hash = hash_alert_group_id(id);
             group.alerts.keys().for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
         }
@@ -188,8 +190,11 @@ impl State {
         due: &[GroupId],
         now: i64,
     ) -> BTreeMap<GroupId, BTreeSet<u64>> {
-        let global: BTreeMap<u64, &GroupId> =
-            due.iter().filter(|id| model::scope::has_global_rule_scope_label(&id.1)).map(|id| (hash_alert_group_id(id), id)).collect();
+        let global: BTreeMap<u64, &GroupId> = due
+            .iter()
+            .filter(|id| model::scope::has_global_rule_scope_label(&id.1))
+            .map(|id| (hash_alert_group_id(id), id))
+            .collect();
         let mut disputed: BTreeMap<GroupId, BTreeSet<u64>> = BTreeMap::new();
         if global.is_empty() {
             return disputed;
@@ -241,7 +246,9 @@ impl State {
         // An alert group with a `source_region` label cannot be wrongly resolved elsewhere: only a
         // region that can read the named region's data resolves it, and such a region sees this
         // alert too.
-        if !model::scope::has_global_rule_scope_label(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
+        if !model::scope::has_global_rule_scope_label(&group.1)
+            || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some()
+        {
             return false;
         }
         self.unreachable_regions.iter().any(|region| {

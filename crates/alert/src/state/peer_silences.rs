@@ -30,7 +30,12 @@ impl State {
 
     /// Merges the silences that are newer in `region`. Returns the number that were rejected
     /// because of the silence limit.
-    pub(super) fn merge_silences_from_region(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
+    pub(super) fn merge_silences_from_region(
+        &mut self,
+        region: &str,
+        silences: &[Arc<Silence>],
+        now: i64,
+    ) -> usize {
         let mut rejected = 0;
         for silence in silences {
             let merged = match self.silences.get(&silence.id) {

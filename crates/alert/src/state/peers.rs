@@ -170,8 +170,9 @@ impl State {
             // were firing before the wait, as confirmed by a rule evaluation, are sent as firing
             // even if they have resolved since, because their notification would otherwise be lost.
             let mut alerts = group.alerts.clone();
-            let is_confirmed_firing =
-                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_alert_confirmed_by_rule_evaluation(alert);
+            let is_confirmed_firing = |(_, alert): &(u64, Alert)| {
+                !alert.is_resolved(now) && self.is_alert_confirmed_by_rule_evaluation(alert)
+            };
             alerts.extend(due_alerts.into_iter().filter(is_confirmed_firing));
             return Some((due_at.min(now), alerts));
         }

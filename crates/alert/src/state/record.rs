@@ -53,7 +53,11 @@ fn alert_group_timer_storage_key(route: &str, labels: &model::Labels) -> String 
     sha256_hex(format!("{route}\0{{{}}}", pairs.join(", ")))
 }
 
-fn push_json_encoded_state_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
+fn push_json_encoded_state_change<T: Serialize>(
+    changes: &mut Vec<RecordChange>,
+    key: String,
+    value: Option<T>,
+) {
     // Serialization cannot fail, because all persisted maps have string keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
     changes.push((key.into_bytes(), value));

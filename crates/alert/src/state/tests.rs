@@ -521,8 +521,10 @@ impl Harness {
 fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
     let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
-    let alerts =
-        vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4), build_alert_resent_at_minute("Posted", Expiry::Unknown, 0, 4)];
+    let alerts = vec![
+        build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4),
+        build_alert_resent_at_minute("Posted", Expiry::Unknown, 0, 4),
+    ];
     harness.state.insert_alerts(&harness.config, alerts, START);
     assert_eq!(harness.flush_at_minute(1).len(), 2);
     harness.finish_all_notifications(true);
@@ -544,7 +546,11 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
 #[test]
 fn rule_alert_resolves_immediately_even_without_quorum() {
     let mut harness = new_notification_test_harness();
-    harness.state.insert_alerts(&harness.config, vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4)], START);
+    harness.state.insert_alerts(
+        &harness.config,
+        vec![build_alert_resent_at_minute("Rule", Expiry::Held, 0, 4)],
+        START,
+    );
     harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
     assert_eq!(harness.expire_and_list_firing_alerts(9, None), "");
 }
@@ -560,7 +566,8 @@ fn alert_resends_are_not_persisted_but_alerts_survive_a_lease_takeover() {
             build_alert_resent_at_minute("Posted", Expiry::Unknown, minute, 4),
             build_alert_resent_at_minute("Slow", Expiry::Unknown, minute, 60),
         ];
-        alerts.extend((minute < 10).then(|| build_alert_resent_at_minute("Gone", Expiry::Unknown, minute, 4)));
+        alerts
+            .extend((minute < 10).then(|| build_alert_resent_at_minute("Gone", Expiry::Unknown, minute, 4)));
 
         harness.state.insert_alerts(&harness.config, alerts, START + minute * MINUTE);
         harness.expire_and_list_firing_alerts(minute, None);

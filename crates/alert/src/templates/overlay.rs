@@ -28,7 +28,11 @@ pub(super) fn override_template_data_with_webhook_payload(derived: &Value, paylo
         ),
         (Value::Struct(record), Json::Object(_)) => {
             let fields = record.fields.iter().map(|field| {
-                (field.name, field.json, override_template_data_with_webhook_payload(&field.value, &payload[field.json]))
+                (
+                    field.name,
+                    field.json,
+                    override_template_data_with_webhook_payload(&field.value, &payload[field.json]),
+                )
             });
             Value::new_struct(record.kind, fields.collect())
         }

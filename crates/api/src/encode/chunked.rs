@@ -5,8 +5,8 @@ use model::number;
 use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
-    ELEMENT_BYTES, push_json_array, push_json_string, push_missing_regions, push_vector_sample_json, push_sample_value,
-    push_matrix_series_json, push_timestamp, push_unsigned, push_warnings_and_infos,
+    ELEMENT_BYTES, push_json_array, push_json_string, push_matrix_series_json, push_missing_regions,
+    push_sample_value, push_timestamp, push_unsigned, push_vector_sample_json, push_warnings_and_infos,
 };
 
 /// Encodes a response body in chunks.

@@ -84,8 +84,9 @@ async fn export_raft_group(
         return Err(ApiError::bad_data("the body must consist of 16-byte hashes"));
     };
 
-    let pieces =
-        source.export_raft_group_snapshot(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect()).await?;
+    let pieces = source
+        .export_raft_group_snapshot(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect())
+        .await?;
     tracing::info!(group, "exporting a group for a backup");
 
     let frames = futures::stream::unfold(Some(pieces), |pieces| async {

@@ -12,7 +12,9 @@ use axum::routing::get;
 use model::seam::{CardinalityReport, CardinalityRequest};
 use model::{Matcher, TimeRange};
 
-use crate::endpoints::{GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, required_query_param};
+use crate::endpoints::{
+    GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, required_query_param,
+};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::params::Params;
@@ -27,7 +29,8 @@ const SELECTOR: Parameter = optional_query_param("selector", "up");
 const METHOD: Parameter = optional_query_param("count_method", "active");
 const LIMIT: Parameter = optional_query_param("limit", "20");
 const LABEL_NAMES_PARAMS: &[Parameter] = &[SELECTOR, METHOD, LIMIT];
-const LABEL_VALUES_PARAMS: &[Parameter] = &[required_query_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
+const LABEL_VALUES_PARAMS: &[Parameter] =
+    &[required_query_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
 const ACTIVE_SERIES_PARAMS: &[Parameter] = &[required_query_param("selector", "up")];
 const EXPLORER_PARAMS: &[Parameter] = &[
     SELECTOR,

@@ -56,7 +56,10 @@ async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String
 }
 
 /// Returns the list of dashboards, or the one selected by `uid`.
-pub(crate) async fn list_dashboards_or_get_by_uid(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_dashboards_or_get_by_uid(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (catalog, warnings) = load_dashboard_catalog(&state).await?;
     let uid = params.get("uid");
     if uid.is_empty() {

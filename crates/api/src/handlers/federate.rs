@@ -85,7 +85,10 @@ async fn build_federate_response(
         }
         exposition.finish()
     });
-    hold_query_memory_until_response_sent(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
+    hold_query_memory_until_response_sent(
+        ([(header::CONTENT_TYPE, content_type)], text.await?).into_response(),
+        &options.memory,
+    )
 }
 
 /// Returns the sorted external labels. They include an empty `instance` by default, so that the

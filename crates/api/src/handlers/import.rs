@@ -107,8 +107,14 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
 
 async fn import_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let (series, skipped) =
-        visit_stored_samples_of_imported_series(&state, &tenant, series, 0, import::drop_already_stored_samples_from_import).await?;
+    let (series, skipped) = visit_stored_samples_of_imported_series(
+        &state,
+        &tenant,
+        series,
+        0,
+        import::drop_already_stored_samples_from_import,
+    )
+    .await?;
     check_disk_space_for_import(&state, &series).await?;
 
     let mut written = 0;
@@ -175,7 +181,8 @@ async fn compare_imported_with_stored_samples(
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
     let compare =
         |series: &mut Series, stored: &SeriesData| import::compare_import_with_stored_samples(series, stored);
-    let (series, results) = visit_stored_samples_of_imported_series(&state, &tenant, series, LOOKBACK_MS, compare).await?;
+    let (series, results) =
+        visit_stored_samples_of_imported_series(&state, &tenant, series, LOOKBACK_MS, compare).await?;
     let results = series.iter().zip(results).map(|(series, result)| {
         let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
             result.unwrap_or_else(|| import::compare_import_with_stored_samples(series, &SeriesData::default()));

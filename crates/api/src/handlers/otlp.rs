@@ -9,9 +9,12 @@ pub(crate) mod grpc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::response::{StatusCode as RpcCode, encode_otlp_error_response, encode_otlp_partial_success_response};
+use formats::otlp::response::{
+    StatusCode as RpcCode, encode_otlp_error_response, encode_otlp_partial_success_response,
+};
 use formats::otlp::{
-    Context, OtlpEncoding, Settings, TranslatedRequest, otlp_encoding_from_content_type, translate_otlp_request,
+    Context, OtlpEncoding, Settings, TranslatedRequest, otlp_encoding_from_content_type,
+    translate_otlp_request,
 };
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -134,7 +137,8 @@ async fn store_otlp_message(
     // several gzip members, the trailer covers only the last, so the reservation may have to grow.
     let received = message.body.len();
     let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
-    let declared = gzip::uncompressed_length_from_gzip_trailer(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
+    let declared =
+        gzip::uncompressed_length_from_gzip_trailer(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
     let mut reservation = state.write_permits.reserve_write_memory(
         expected as u64,

@@ -23,7 +23,7 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json_response, success_response};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{
-    regions_missing_from_query_result, parse_query_options, parse_selectors, parse_selectors_with_error_style,
+    parse_query_options, parse_selectors, parse_selectors_with_error_style, regions_missing_from_query_result,
 };
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
@@ -34,7 +34,10 @@ const TRUNCATED: &str = "results truncated due to limit";
 /// counted.
 const MAX_ANNOTATIONS: usize = 10;
 
-pub(crate) async fn serve_instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn serve_instant_query(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let time_ms = params.parse_time_or_default("time", state.clock.now_ms())?;
     let options = parse_query_options(&params)?;
@@ -55,7 +58,10 @@ pub(crate) async fn serve_instant_query(State(state): SharedState, params: Param
     )
 }
 
-pub(crate) async fn serve_range_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn serve_range_query(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
     let start = params.parse_required_time("start")?;
     let end = params.parse_required_time("end")?;
@@ -292,26 +298,27 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
     }
 
     let max_families = usize::try_from(limit).unwrap_or(usize::MAX);
-    let response = partial_success_response(&regions_missing_from_query_result(&options), Vec::new(), |out| {
-        out.push('{');
-        for (index, (family, entries)) in families.into_iter().take(max_families).enumerate() {
-            if index > 0 {
-                out.push(',');
+    let response =
+        partial_success_response(&regions_missing_from_query_result(&options), Vec::new(), |out| {
+            out.push('{');
+            for (index, (family, entries)) in families.into_iter().take(max_families).enumerate() {
+                if index > 0 {
+                    out.push(',');
+                }
+                push_json_string(out, family);
+                out.push(':');
+                push_json_array(out, entries, |out, entry| {
+                    out.push_str(r#"{"type":"#);
+                    push_json_string(out, entry.kind.as_str());
+                    out.push_str(r#","unit":"#);
+                    push_json_string(out, &entry.unit);
+                    out.push_str(r#","help":"#);
+                    push_json_string(out, &entry.help);
+                    out.push('}');
+                });
             }
-            push_json_string(out, family);
-            out.push(':');
-            push_json_array(out, entries, |out, entry| {
-                out.push_str(r#"{"type":"#);
-                push_json_string(out, entry.kind.as_str());
-                out.push_str(r#","unit":"#);
-                push_json_string(out, &entry.unit);
-                out.push_str(r#","help":"#);
-                push_json_string(out, &entry.help);
-                out.push('}');
-            });
-        }
-        out.push('}');
-    });
+            out.push('}');
+        });
     hold_query_memory_until_response_sent(response, &options.memory)
 }
 
@@ -350,7 +357,10 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
         };
         frontend.query_exemplars(selectors, TimeRange { after, until }, &options).await?
     };
-    hold_query_memory_until_response_sent(stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
+    hold_query_memory_until_response_sent(
+        stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])),
+        &memory,
+    )
 }
 
 fn push_exemplars(out: &mut String, series: &SeriesExemplars) {

@@ -72,7 +72,10 @@ pub(crate) fn select_query_frontend_for_federated_request<'s>(
 
 /// Serves a query from a multi-region frontend. The response is in a compact binary format; errors
 /// are plain text.
-pub(crate) async fn serve_query_from_multi_region_frontend(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn serve_query_from_multi_region_frontend(
+    State(state): SharedState,
+    request: Request,
+) -> Response {
     let warnings = Warnings::default();
     let memory = query::ResultMemory::default();
     let result = async {
@@ -91,7 +94,8 @@ pub(crate) async fn serve_query_from_multi_region_frontend(State(state): SharedS
                 AppendHeaders(warnings.sorted_warnings().into_iter().map(|text| (headers::WARNING, text)));
             let response =
                 ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
-            hold_query_memory_until_response_sent(response, &memory).unwrap_or_else(ApiError::into_text_response)
+            hold_query_memory_until_response_sent(response, &memory)
+                .unwrap_or_else(ApiError::into_text_response)
         }
         Err(error) => error.into_text_response(),
     }
@@ -110,8 +114,10 @@ pub(crate) async fn list_region_names(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let names: Value =
-        sources::list_regions_and_validate_region_param(&state, &params)?.into_iter().map(|source| source.name).collect();
+    let names: Value = sources::list_regions_and_validate_region_param(&state, &params)?
+        .into_iter()
+        .map(|source| source.name)
+        .collect();
     Ok(success_response(|out| out.push_str(&names.to_string())))
 }
 

@@ -111,7 +111,8 @@ mod tests {
                     source_regions.contains(&region),
                     "{matchers:?} {region}"
                 );
-                let is_local_correct = matchers_select_local_alerts_of_region(&matchers, &region) == local.contains(&region);
+                let is_local_correct =
+                    matchers_select_local_alerts_of_region(&matchers, &region) == local.contains(&region);
                 assert!(region.is_empty() || is_local_correct, "{matchers:?} {region}");
             }
         }

@@ -96,7 +96,11 @@ fn regions_selected_by_remote_read(state: &ApiState, queries: &[ReadQuery]) -> V
 /// Returns the external labels, plus the HA replica label that the remote read `queries` select. A
 /// Prometheus adds matchers for its own external labels to its reads, and would otherwise not find
 /// its series, which were stored without the replica label.
-fn external_labels_for_remote_read(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
+fn external_labels_for_remote_read(
+    state: &ApiState,
+    tenant: &model::TenantId,
+    queries: &[ReadQuery],
+) -> Labels {
     let external = (state.external_labels)();
     let Some(ha) = state.ha.as_ref().map(|peers| peers.ha_config(tenant)).filter(|ha| ha.enabled) else {
         return external;
@@ -193,7 +197,8 @@ async fn build_remote_read_samples_response(
     let initial: EncodedResults<Vec<u8>> = empty_remote_read_results(selections.len());
 
     let visit = move |results: &mut EncodedResults<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
+        let Some(labels) =
+            add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
         else {
             return Ok(0);
         };
@@ -213,7 +218,8 @@ async fn build_remote_read_samples_response(
     let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
     let compressed = run_on_query_thread(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
-        let results: Vec<Vec<Vec<u8>>> = sort_remote_read_series_by_labels(encoded).into_iter().map(strip).collect();
+        let results: Vec<Vec<Vec<u8>>> =
+            sort_remote_read_series_by_labels(encoded).into_iter().map(strip).collect();
         let response = remote_read::encode_remote_read_response(&results);
         drop(results);
         snappy::compress_snappy_block(&response)
@@ -236,7 +242,8 @@ async fn build_remote_read_chunks_response(
     let initial: EncodedResults<Vec<Chunk>> = empty_remote_read_results(selections.len());
     let visit =
         move |results: &mut EncodedResults<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
-            let Some(labels) = add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
+            let Some(labels) =
+                add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
             else {
                 return Ok(0);
             };
@@ -249,10 +256,11 @@ async fn build_remote_read_chunks_response(
     let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
 
     let frame_bytes = state.settings.max_read_frame_bytes;
-    let mut series =
-        run_on_query_thread(|| sort_remote_read_series_by_labels(encoded)).await?.into_iter().enumerate().flat_map(
-            |(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)),
-        );
+    let mut series = run_on_query_thread(|| sort_remote_read_series_by_labels(encoded))
+        .await?
+        .into_iter()
+        .enumerate()
+        .flat_map(|(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)));
     let body_chunks = std::iter::from_fn(move || {
         let mut body_chunk = Vec::new();
         while body_chunk.len() < BODY_CHUNK_BYTES {
@@ -283,10 +291,15 @@ mod tests {
         assert!(stored[0] < stored[1]);
         let series = stored
             .iter()
-            .map(|stored_labels| (add_external_labels_and_apply_matchers(stored_labels, &external, &[]).unwrap(), ()))
+            .map(|stored_labels| {
+                (add_external_labels_and_apply_matchers(stored_labels, &external, &[]).unwrap(), ())
+            })
             .collect();
-        let order: Vec<Labels> =
-            sort_remote_read_series_by_labels(vec![series]).remove(0).into_iter().map(|(labels, ())| labels).collect();
+        let order: Vec<Labels> = sort_remote_read_series_by_labels(vec![series])
+            .remove(0)
+            .into_iter()
+            .map(|(labels, ())| labels)
+            .collect();
         assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), stored[0].clone()]);
     }
 }

@@ -172,12 +172,13 @@ fn decode_write_request(
     let body = snappy::decompress_snappy_block(compressed, limits.max_bytes).map_err(to_api_error)?;
     match protocol {
         WriteProtocol::V1 => {
-            let decoded = remote_write::decode_remote_write_v1_with_limits(body, tenant, limits).map_err(to_api_error)?;
+            let decoded = remote_write::decode_remote_write_v1_with_limits(body, tenant, limits)
+                .map_err(to_api_error)?;
             Ok((decoded, EmptySeries::default()))
         }
         WriteProtocol::V2 => {
-            let decoded =
-                remote_write::decode_remote_write_v2(&body, tenant, limits, type_and_unit_labels).map_err(to_api_error)?;
+            let decoded = remote_write::decode_remote_write_v2(&body, tenant, limits, type_and_unit_labels)
+                .map_err(to_api_error)?;
             let empty = count_empty_series(&decoded.batch);
             Ok((decoded, empty))
         }

@@ -221,7 +221,10 @@ async fn stream_search_results(
 
     let body = Body::from_stream(futures::stream::iter(chunks));
     let response = ([(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")], body).into_response();
-    hold_query_memory_until_response_sent(super::region::with_missing_regions_header(response, &missing), &options.memory)
+    hold_query_memory_until_response_sent(
+        super::region::with_missing_regions_header(response, &missing),
+        &options.memory,
+    )
 }
 
 pub(crate) async fn search_metric_names(

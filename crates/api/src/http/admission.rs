@@ -67,7 +67,11 @@ pub(crate) async fn admission_middleware(
     response
 }
 
-async fn rate_limit_and_authenticate_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
+async fn rate_limit_and_authenticate_request(
+    web: &Web,
+    guard: &Guard,
+    request: &mut Request,
+) -> Result<(), Response> {
     if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_rate_limit_token().is_none()) {
         // Rate-limited writes get 503 instead of 429, because by default Prometheus drops the
         // samples on a 429.

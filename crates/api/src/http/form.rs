@@ -166,7 +166,10 @@ mod tests {
         );
         for bad in ["", "--x\r\n", "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end"] {
             assert!(
-                parse_multipart_form_fields(bad).await.unwrap_err().starts_with("error parsing multipart form: "),
+                parse_multipart_form_fields(bad)
+                    .await
+                    .unwrap_err()
+                    .starts_with("error parsing multipart form: "),
                 "{bad}"
             );
         }

@@ -146,7 +146,9 @@ pub async fn serve_listeners(
         tasks: tasks.clone(),
     });
 
-    let accepting = listeners.into_iter().map(|listener| accept_http_connections_until_shutdown(Arc::clone(&shared), listener));
+    let accepting = listeners
+        .into_iter()
+        .map(|listener| accept_http_connections_until_shutdown(Arc::clone(&shared), listener));
     let result = futures::future::try_join_all(accepting).await;
 
     shutdown.cancel();
@@ -157,7 +159,10 @@ pub async fn serve_listeners(
     result.map(|_| ())
 }
 
-async fn accept_http_connections_until_shutdown(shared: Arc<Shared>, listener: TcpListener) -> io::Result<()> {
+async fn accept_http_connections_until_shutdown(
+    shared: Arc<Shared>,
+    listener: TcpListener,
+) -> io::Result<()> {
     loop {
         let accepted = tokio::select! {
             () = shared.shutdown.cancelled() => return Ok(()),
@@ -171,7 +176,8 @@ async fn accept_http_connections_until_shutdown(shared: Arc<Shared>, listener: T
                     () = shared.shutdown.cancelled() => return Ok(()),
                     permit = acquire_connection_permit(&shared) => permit,
                 };
-                let task = serve_connection_until_closed_or_evicted(Arc::clone(&shared), stream, client, permit);
+                let task =
+                    serve_connection_until_closed_or_evicted(Arc::clone(&shared), stream, client, permit);
                 shared.tasks.spawn(task);
             }
             Err(error) if is_connection_error(&error) => {}
@@ -248,7 +254,8 @@ async fn serve_http_after_optional_tls_handshake(
     match tokio::time::timeout(timeout, TlsAcceptor::from(tls()).accept(stream)).await {
         Ok(Ok(stream)) => {
             let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let certificate = peer_certificate.map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
+            let certificate =
+                peer_certificate.map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
             serve_http(shared, stream, client, certificate, connection).await;
         }
         Ok(Err(error)) => {

@@ -74,7 +74,10 @@ async fn await_next_body_chunks(
         let Some(chunk) = body.next().await else { return Ok(None) };
         chunks.push(chunk);
     }
-    Ok(Some((chunks, Some(query::spawn_response_encoding_task(move || collect_ready_body_chunks(body)).await))))
+    Ok(Some((
+        chunks,
+        Some(query::spawn_response_encoding_task(move || collect_ready_body_chunks(body)).await),
+    )))
 }
 
 #[cfg(test)]
@@ -98,8 +101,11 @@ mod tests {
     async fn response_body_chunks_are_produced_in_order_on_query_threads() {
         for count in [0, 1, CHUNKS_PER_BATCH, 3 * CHUNKS_PER_BATCH + 1] {
             let chunk = |index| Ok(format!("{index} {};", std::thread::current().name().unwrap_or("?")));
-            let text =
-                build_body_produced_on_query_threads(stream::iter((0..count).map(chunk))).collect().await.unwrap().to_bytes();
+            let text = build_body_produced_on_query_threads(stream::iter((0..count).map(chunk)))
+                .collect()
+                .await
+                .unwrap()
+                .to_bytes();
             assert_eq!(text, (0..count).map(|index| format!("{index} query;")).collect::<Vec<_>>().concat());
         }
     }
@@ -140,7 +146,11 @@ mod tests {
             Ok(index.to_string())
         };
         assert_eq!(
-            build_body_produced_on_query_threads(stream::iter(0..3).then(delayed_chunk)).collect().await.unwrap().to_bytes(),
+            build_body_produced_on_query_threads(stream::iter(0..3).then(delayed_chunk))
+                .collect()
+                .await
+                .unwrap()
+                .to_bytes(),
             "012"
         );
     }
@@ -156,7 +166,12 @@ mod tests {
                 .to_string()
                 .contains("broken")
         );
-        assert!(build_body_produced_on_query_threads(stream::repeat_with(|| panic!("a defect"))).collect().await.is_err());
+        assert!(
+            build_body_produced_on_query_threads(stream::repeat_with(|| panic!("a defect")))
+                .collect()
+                .await
+                .is_err()
+        );
         assert_eq!(
             run_on_query_thread::<()>(|| panic!("a defect")).await.unwrap_err().kind,
             ErrorKind::Internal

@@ -26,7 +26,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: u64 = 2 << 20;
 
 /// Makes `response` hold the `memory` of its query result until the body has been sent or aborted.
-pub(crate) fn hold_query_memory_until_response_sent(response: Response, memory: &ResultMemory) -> Result<Response, ApiError> {
+pub(crate) fn hold_query_memory_until_response_sent(
+    response: Response,
+    memory: &ResultMemory,
+) -> Result<Response, ApiError> {
     let size = HttpBody::size_hint(response.body()).exact();
     if size.is_some_and(|bytes| bytes <= SMALL_BYTES) {
         return Ok(response);
@@ -36,8 +39,10 @@ pub(crate) fn hold_query_memory_until_response_sent(response: Response, memory: 
     };
     Ok(response.map(|body| {
         let unsent = Arc::new(Mutex::new(Some(UnsentBody { body, frame: Bytes::new() })));
-        let guard =
-            AbortOnDropHandle::new(tokio::spawn(drop_response_body_on_memory_preemption(result, Arc::clone(&unsent))));
+        let guard = AbortOnDropHandle::new(tokio::spawn(drop_response_body_on_memory_preemption(
+            result,
+            Arc::clone(&unsent),
+        )));
         Body::new(HeldBody { unsent, remaining_bytes: size, _guard: guard })
     }))
 }

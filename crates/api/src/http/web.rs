@@ -2,7 +2,7 @@
 //! authentication, response headers and the request rate limit.
 //!
 //! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and
-//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls_config`] (handshakes) and
+//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls`] (handshakes) and
 //! `replace` (which reloads are allowed).
 
 mod replace;

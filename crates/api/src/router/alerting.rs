@@ -10,7 +10,9 @@ use http::StatusCode;
 use tower::ServiceExt as _;
 
 use super::parameters::{NO_PARAMETERS, NOTIFICATION_LOG, ROUTES};
-use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, path_param};
+use crate::endpoints::{
+    GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_query_param, path_param,
+};
 use crate::handlers::alertmanager::forward::{
     Forwarded, can_serve_alerting_locally, forward_request_to_lease_holder,
 };

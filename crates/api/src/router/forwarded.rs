@@ -11,8 +11,8 @@ use tower::ServiceExt as _;
 
 use super::alerting::lease_holder_routes;
 use crate::handlers::alertmanager::forward::{
-    Forwarded, ForwardedRequestHead, ForwardedResponseHead, FromRules, RETRY_DELAY, decode_json_head_and_body,
-    encode_json_head_and_body,
+    Forwarded, ForwardedRequestHead, ForwardedResponseHead, FromRules, RETRY_DELAY,
+    decode_json_head_and_body, encode_json_head_and_body,
 };
 use crate::state::ApiState;
 
@@ -29,7 +29,7 @@ impl ForwardedRequestHandler {
         Self(lease_holder_routes().into_parts().1.with_state(Arc::new(state)))
     }
 
-    /// Serves a request encoded by [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_request)
+    /// Serves a request encoded by [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_alertmanager_request)
     /// and returns the encoded response. Fails if this node no longer holds the alerting lease.
     pub async fn handle_forwarded_request(&self, frame: &[u8]) -> Result<Vec<u8>, Failure> {
         let (head, body) = decode_json_head_and_body::<ForwardedRequestHead>(frame)?;

@@ -101,8 +101,11 @@ pub(super) const SEARCH_VALUES: &[Parameter] = &[
     optional_query_param("limit", "10"),
     optional_query_param("batch_size", "100"),
 ];
-pub(super) const TARGETS: &[Parameter] =
-    &[optional_query_param("state", "any"), optional_query_param("scrapePool", "x"), optional_query_param("own", "true")];
+pub(super) const TARGETS: &[Parameter] = &[
+    optional_query_param("state", "any"),
+    optional_query_param("scrapePool", "x"),
+    optional_query_param("own", "true"),
+];
 pub(super) const TARGETS_METADATA: &[Parameter] = &[
     optional_query_param("match_target", "{job=\"x\"}"),
     optional_query_param("metric", "up"),
@@ -130,8 +133,11 @@ pub(super) const DELETE_SERIES: &[Parameter] = &[
     optional_query_param("end", "1700000000"),
 ];
 pub(super) const SNAPSHOT: &[Parameter] = &[optional_query_param("skip_head", "false")];
-pub(super) const NOTIFICATION_LOG: &[Parameter] =
-    &[optional_query_param("limit", "10"), optional_query_param("search", "slack"), optional_query_param("failed", "true")];
+pub(super) const NOTIFICATION_LOG: &[Parameter] = &[
+    optional_query_param("limit", "10"),
+    optional_query_param("search", "slack"),
+    optional_query_param("failed", "true"),
+];
 pub(super) const BACKFILL: &[Parameter] = &[
     required_query_param("rules", "groups: []"),
     required_query_param("start", "1700000000"),
@@ -143,11 +149,16 @@ pub(super) const ID: &[Parameter] = &[path_param("id", "1")];
 pub(super) const FEDERATE: &[Parameter] = &[required_query_param("match[]", "up")];
 pub(super) const PROFILE: &[Parameter] = &[path_param("path", "pprof/heap")];
 pub(super) const SETTINGS: &[Parameter] = &[optional_query_param("replication-factor", "3")];
-pub(super) const TRANSFER: &[Parameter] = &[required_query_param("shard", "1"), required_query_param("node", "n1")];
+pub(super) const TRANSFER: &[Parameter] =
+    &[required_query_param("shard", "1"), required_query_param("node", "n1")];
 pub(super) const NODE: &[Parameter] = &[required_query_param("node", "n2")];
-pub(super) const MOVE: &[Parameter] =
-    &[required_query_param("shard", "1"), required_query_param("from", "n1"), required_query_param("to", "n2")];
-pub(super) const DRAIN: &[Parameter] = &[required_query_param("node", "n2"), optional_query_param("fewer_zones", "true")];
+pub(super) const MOVE: &[Parameter] = &[
+    required_query_param("shard", "1"),
+    required_query_param("from", "n1"),
+    required_query_param("to", "n2"),
+];
+pub(super) const DRAIN: &[Parameter] =
+    &[required_query_param("node", "n2"), optional_query_param("fewer_zones", "true")];
 pub(super) const RECOVER: &[Parameter] = &[
     required_query_param("lost", "n2,n3"),
     optional_query_param("accept_data_loss", "true"),

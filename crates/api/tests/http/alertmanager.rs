@@ -6,9 +6,16 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{
+    Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings,
+};
 
-async fn send_http_request_without_body(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> TestResponse {
+async fn send_http_request_without_body(
+    server: &Server,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     server.send_request(request.body(Body::empty()).unwrap()).await
@@ -65,7 +72,9 @@ async fn silence_changes_are_allowed_via_proxy_or_allowed_origin() {
     }
 
     assert_eq!(
-        send_http_request_without_body(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"),
+        send_http_request_without_body(&server, "OPTIONS", SILENCE, &[origin])
+            .await
+            .header("access-control-allow-origin"),
         ""
     );
     let cors_origin = Some(Regex::compile_anchored("http://karma.example").unwrap());

@@ -67,9 +67,11 @@ async fn one_connection_serves_many_requests_until_shutdown() {
 
 #[tokio::test]
 async fn slow_headers_close_the_connection_and_slow_writes_get_503() {
-    let server =
-        start_test_http_listener(ListenLimits { head_timeout: Duration::from_millis(200), ..ListenLimits::default() })
-            .await;
+    let server = start_test_http_listener(ListenLimits {
+        head_timeout: Duration::from_millis(200),
+        ..ListenLimits::default()
+    })
+    .await;
     let mut head = TcpStream::connect(server.address).await.unwrap();
     head.write_all(b"GET /-/healthy HT").await.unwrap();
     let mut body = TcpStream::connect(server.address).await.unwrap();
@@ -98,7 +100,9 @@ async fn small_body_after_early_rejection_keeps_the_connection_open() {
     let server = start_test_http_listener(ListenLimits::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     assert!(
-        !send_write_headers_expecting_status_415(&mut stream, "content-length: 3").await.contains("connection: close")
+        !send_write_headers_expecting_status_415(&mut stream, "content-length: 3")
+            .await
+            .contains("connection: close")
     );
     stream.write_all(&[b"abc", HEALTH_REQUEST].concat()).await.unwrap();
     assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
@@ -147,7 +151,8 @@ async fn timed_a_closed_connection_stops_its_query() {
 
 #[tokio::test]
 async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
-    let server = start_test_http_listener(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
+    let server =
+        start_test_http_listener(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
     // Make a shard leaderless, so that the query blocks and keeps its connection busy.
     server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
 

@@ -109,7 +109,11 @@ async fn every_endpoint_responds_as_declared() {
     }
 }
 
-async fn send_request_without_params(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
+async fn send_request_without_params(
+    server: &Server,
+    endpoint: &api::Endpoint,
+    method: &str,
+) -> TestResponse {
     let path = endpoint.path.replace("{name}", "job").replace(['{', '}', '*'], "");
     server.send_without_body(method, &path).await
 }

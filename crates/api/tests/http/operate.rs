@@ -9,7 +9,7 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{build_test_server_with_defaults, build_test_server_with_settings};
 
 #[tokio::test]
 async fn health_and_readiness_endpoints_reflect_the_node_state() {

@@ -10,7 +10,9 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
 use tower::ServiceExt as _;
 
-use super::support::{NOW, Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
+use super::support::{
+    NOW, Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings,
+};
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];

@@ -4,7 +4,9 @@
 use api::Settings;
 use model::{TenantId, TimeRange};
 
-use crate::support::{assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{
+    assert_api_error_response, build_test_server_with_defaults, build_test_server_with_settings,
+};
 
 #[tokio::test]
 async fn read_endpoints_without_data_return_well_formed_responses() {

@@ -6,7 +6,9 @@ use axum::body::Body;
 use http::Request;
 use serde_json::json;
 
-use crate::support::{NOW, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{
+    NOW, assert_api_error_response, build_test_server_with_defaults, build_test_server_with_settings,
+};
 
 #[tokio::test]
 async fn instant_queries_work_by_get_and_form_post() {

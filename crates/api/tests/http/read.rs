@@ -7,7 +7,8 @@ use model::Labels;
 use api::Settings;
 
 use crate::support::{
-    NOW, Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults, labels_from_pairs,
+    NOW, Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings,
+    labels_from_pairs,
 };
 
 fn append_varint(out: &mut Vec<u8>, mut value: u64) {

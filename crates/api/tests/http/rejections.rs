@@ -13,7 +13,9 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use serde_json::{Value, json};
 
-use crate::support::{Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{
+    Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings,
+};
 use crate::write::{encode_protobuf_field, snappy_compress};
 
 const WRITE: &str = "/api/v1/write";

@@ -5,7 +5,9 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::support::{Server, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults};
+use crate::support::{
+    Server, assert_api_error_response, build_test_server_with_defaults, build_test_server_with_settings,
+};
 
 async fn fetch_search_api_ndjson_lines(server: &Server, path: &str) -> Vec<Value> {
     let response = server.get(&format!("/api/v1/search/{path}")).await;
@@ -43,10 +45,12 @@ async fn metric_name_search_streams_result_batches_then_a_final_status() {
     let none = fetch_search_api_ndjson_lines(&server, "metric_names?search[]=zzz").await;
     assert_eq!(none, [json!({"results": []}), json!({"status": "success", "has_more": false})]);
     let values =
-        fetch_search_api_ndjson_lines(&server, "label_values?label=instance&sort_by=alpha&sort_dir=dsc").await;
+        fetch_search_api_ndjson_lines(&server, "label_values?label=instance&sort_by=alpha&sort_dir=dsc")
+            .await;
     assert_eq!(values[0]["results"], json!([{"value": "b:1"}, {"value": "a:1"}]));
     let labels =
-        fetch_search_api_ndjson_lines(&server, "label_names?match[]=up&search[]=INST&case_sensitive=false").await;
+        fetch_search_api_ndjson_lines(&server, "label_names?match[]=up&search[]=INST&case_sensitive=false")
+            .await;
     assert_eq!(labels[0]["results"], json!([{"name": "instance"}]));
 }
 

@@ -232,7 +232,9 @@ impl model::seam::PieceStream for NoPieces {
 }
 
 impl model::seam::BackupSource for Storage {
-    fn fetch_cluster_identity_and_raft_groups(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
+    fn fetch_cluster_identity_and_raft_groups(
+        &self,
+    ) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
         Box::pin(async { Ok(model::seam::BackupPlan { cluster_id: "1".into(), groups: vec![0] }) })
     }
 

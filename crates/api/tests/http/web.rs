@@ -12,7 +12,8 @@ use model::TenantId;
 use model::regex::Regex;
 
 use crate::support::{
-    Server, TestResponse, assert_api_error_response, build_test_server_with_settings, build_test_server_with_defaults,
+    Server, TestResponse, assert_api_error_response, build_test_server_with_defaults,
+    build_test_server_with_settings,
 };
 
 fn set_web_settings(server: &Server, settings: WebSettings) {

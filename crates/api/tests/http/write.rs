@@ -9,7 +9,7 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Code, Failure};
 
 use crate::support::{
-    Server, TestResponse, build_test_server_with_settings, build_test_server_with_defaults, labels_from_pairs,
+    Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings, labels_from_pairs,
 };
 
 pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {

@@ -190,7 +190,8 @@ impl S3Client {
             None => self.signer.default_endpoint(&region).await?,
         };
 
-        let zone = endpoint::parse_zone_from_s3_bucket_name(bucket).filter(|_| self.config.is_directory_bucket);
+        let zone =
+            endpoint::parse_zone_from_s3_bucket_name(bucket).filter(|_| self.config.is_directory_bucket);
         let zonal_server = zone.and_then(|zone| endpoint::s3_endpoint_for_availability_zone(&server, zone));
         // An endpoint from an environment variable may already include the bucket.
         let has_bucket = self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));

@@ -79,7 +79,10 @@ async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_conf
     open_s3_store_on_mock_server(&server, S3Config::default(), &variables).delete("a").await.unwrap();
     assert!(server.take_requests()[0].header("authorization").contains("Credential=PROFILE/"));
 
-    let failure = open_s3_store_on_mock_server(&server, S3Config::default(), &variables[..1]).delete("a").await.unwrap_err();
+    let failure = open_s3_store_on_mock_server(&server, S3Config::default(), &variables[..1])
+        .delete("a")
+        .await
+        .unwrap_err();
     assert!(failure.contains("profile \"metrics\""), "{failure}");
     assert!(server.take_requests().is_empty() && other.take_requests().is_empty());
 }

@@ -196,8 +196,13 @@ impl<'a> ResolvedBatch<'a> {
 
             // Delayed samples (from an outage or a lagging sender) that continue the series without
             // a gap show that it was never inactive.
-            let has_ended =
-                || self.shard.labels_and_last_timestamp_of_inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
+            let has_ended = || {
+                self.shard
+                    .labels_and_last_timestamp_of_inactive_series(self.tenant, &[reference], i64::MIN)
+                    .pop()
+                    .flatten()
+                    .is_some()
+            };
             if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
                 return None;
             }

@@ -127,8 +127,9 @@ pub(super) fn limit_scopes_for_series(
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes = ReserveScope::limit_scopes_for_metric(reserve, &metric_or_alert_name_for_series_limit(labels))
-            .map(|scope| (scope.series_limit(limits), scope));
+        let scopes =
+            ReserveScope::limit_scopes_for_metric(reserve, &metric_or_alert_name_for_series_limit(labels))
+                .map(|scope| (scope.series_limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
     }
@@ -240,7 +241,9 @@ mod tests {
     fn exceeded_limit_name_per_series(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
         let (claims, units) = Claims::from_candidate_series(limits, &Vec::from_iter(series));
         let full = claims
-            .admit_series_within_remaining_capacity(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
+            .admit_series_within_remaining_capacity(
+                &claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>(),
+            )
             .exceeded_scopes;
         units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.config_key())).collect()
     }
@@ -251,7 +254,10 @@ mod tests {
         limits: &TenantLimits,
         series: &[(&str, &str, u64)],
     ) -> Vec<&'static str> {
-        exceeded_limit_name_per_series(limits, &series.iter().map(build_series_awaiting_admission).collect::<Vec<_>>())
+        exceeded_limit_name_per_series(
+            limits,
+            &series.iter().map(build_series_awaiting_admission).collect::<Vec<_>>(),
+        )
     }
 
     #[test]

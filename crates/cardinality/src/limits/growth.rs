@@ -113,7 +113,9 @@ mod tests {
     #[test]
     fn high_cardinality_label_is_identified_despite_rollout_and_other_metrics() {
         let mut sketch = GrowthSketch::default();
-        (0..100_000).for_each(|i| sketch.add_series(&labels_with_name_pod_and_id(&format!("m{}", i / 2000), i, 0), false));
+        (0..100_000).for_each(|i| {
+            sketch.add_series(&labels_with_name_pod_and_id(&format!("m{}", i / 2000), i, 0), false)
+        });
         for i in 0..5000 {
             sketch.add_series(&labels_with_name_pod_and_id(&format!("other{}", i % 200), 0, 0), true);
             sketch.add_series(&labels_with_name_pod_and_id("m49", i / 2, i), true);
@@ -128,7 +130,9 @@ mod tests {
         let mut sketch = GrowthSketch::default();
         sketch.add_series(&labels_with_name_pod_and_id("a", 0, 0), true);
         assert_eq!(sketch.describe_highest_cardinality_label(None), None);
-        (0..500).for_each(|i| sketch.add_series(&labels_with_name_pod_and_id(&format!("request_{i}"), 0, 0), true));
+        (0..500).for_each(|i| {
+            sketch.add_series(&labels_with_name_pod_and_id(&format!("request_{i}"), 0, 0), true)
+        });
         assert!(
             sketch
                 .describe_highest_cardinality_label(None)

@@ -160,7 +160,11 @@ impl Limiter {
 
     /// Saves the record of which series in a shard are written by rules or by the scraper, if it
     /// has changed and the save interval has elapsed.
-    pub(super) async fn save_which_series_rules_or_scrapes_write(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
+    pub(super) async fn save_which_series_rules_or_scrapes_write(
+        &self,
+        led: &LedShard,
+        shard: ShardId,
+    ) -> Result<(), Failure> {
         let origins = {
             let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
             let known = led.known.lock();

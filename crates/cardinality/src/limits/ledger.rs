@@ -116,8 +116,11 @@ impl Ledger {
         };
         let headroom: Vec<u64> = claims.scopes.iter().zip(counts).map(scope_headroom).collect();
 
-        for (((scope, _), count), granted) in
-            claims.scopes.iter().zip(counts).zip(claims.admit_series_within_remaining_capacity(&headroom).granted)
+        for (((scope, _), count), granted) in claims
+            .scopes
+            .iter()
+            .zip(counts)
+            .zip(claims.admit_series_within_remaining_capacity(&headroom).granted)
         {
             if *scope == Scope::CreatedToday {
                 account.created.series += granted;

@@ -80,7 +80,8 @@ impl Limiter {
             Err(error) => {
                 self.record_fallback_to_local_limits(&error);
                 let nodes =
-                    upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.member_names().len().max(1) as f64;
+                    upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.member_names().len().max(1)
+                        as f64;
                 let share = SampleClaim { samples: claim.samples * nodes, ..claim };
                 self.local_buckets
                     .lock()

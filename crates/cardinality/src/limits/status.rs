@@ -8,7 +8,9 @@ use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
 use super::{Limiter, REQUEST_TIMEOUT};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping};
+use crate::{
+    RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_unless_node_is_stopping,
+};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
@@ -48,8 +50,9 @@ impl Responder for UsageResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let tenant: String = decode_json_message(&request)?;
-            let usage =
-                upgrade_weak_ref_unless_node_is_stopping(&self.0)?.collect_tenant_limit_usage(Some(&tenant))?.into_iter();
+            let usage = upgrade_weak_ref_unless_node_is_stopping(&self.0)?
+                .collect_tenant_limit_usage(Some(&tenant))?
+                .into_iter();
             let usage: Vec<WireUsage> =
                 usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
             encode_json_message(&usage)

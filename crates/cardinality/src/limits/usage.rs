@@ -147,8 +147,14 @@ impl TenantUsage {
         let refs =
             shard.lookup_series_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
         let has_ended_again = |previous: ReactivatedSeries| {
-            let state =
-                shard.labels_and_last_timestamp_of_inactive_series(tenant, &[previous.series_ref], now_ms - ACTIVE_MS).pop().flatten();
+            let state = shard
+                .labels_and_last_timestamp_of_inactive_series(
+                    tenant,
+                    &[previous.series_ref],
+                    now_ms - ACTIVE_MS,
+                )
+                .pop()
+                .flatten();
             state.is_some_and(|(_, last_ms)| last_ms > previous.last_ms)
         };
 

@@ -45,7 +45,11 @@ fn write_json_line(out: &mut String, value: &Value) {
     out.push('\n');
 }
 
-pub(super) fn write_alerts_as_table_or_json(out: &mut String, common: &CommonFlags, alerts: Value) -> Result<(), String> {
+pub(super) fn write_alerts_as_table_or_json(
+    out: &mut String,
+    common: &CommonFlags,
+    alerts: Value,
+) -> Result<(), String> {
     let mut alerts = into_json_array(alerts);
     if common.output == Output::Json {
         write_json_line(out, &Value::Array(alerts));

@@ -50,7 +50,10 @@ pub(super) fn parse_metric_families(text: &[u8]) -> Result<BTreeMap<String, Fami
     Ok(families)
 }
 
-fn add_exposition_line_to_metric_families(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(), String> {
+fn add_exposition_line_to_metric_families(
+    families: &mut BTreeMap<String, Family>,
+    entry: &Entry<'_>,
+) -> Result<(), String> {
     match entry {
         Entry::Help { family, help } if !help.as_escaped_str().trim().is_empty() => {
             let (name, family) = get_or_create_metric_family(families, &family.to_unescaped());

@@ -117,7 +117,9 @@ fn find_metric_family_lint_problems(name: &str, family: &Family) -> Vec<String> 
         );
     }
 
-    if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, find_base_unit_for_metric_name_word(word)?))) {
+    if let Some((unit, base)) =
+        name.split('_').find_map(|word| Some((word, find_base_unit_for_metric_name_word(word)?)))
+    {
         report_if(unit != base, &format!("use base unit {base:?} instead of {unit:?}"));
     }
     for abbreviation in UNIT_ABBREVIATIONS.split(' ') {
@@ -214,7 +216,10 @@ mod tests {
             z_counter_ms metric names should not contain abbreviated units\n\
             z_counter_ms no help text\n\
             z_counter_ms non-histogram metrics should not have \"le\" label\n";
-        assert_eq!(lint_metric_families(&families::parse_metric_families(text.as_bytes()).unwrap()), expected);
+        assert_eq!(
+            lint_metric_families(&families::parse_metric_families(text.as_bytes()).unwrap()),
+            expected
+        );
     }
 
     #[test]

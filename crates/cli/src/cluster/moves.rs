@@ -30,7 +30,8 @@ pub(super) async fn move_replica(
     let form = format!("shard={shard}&from={}&to={}", percent_encode(from), percent_encode(to));
     request_api_data(server, &Method::POST, "cluster/move", &form).await?;
     let pending_moves = |status: &Value| {
-        let replicas = shard_replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
+        let replicas =
+            shard_replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
         replicas.map(|(shard, _)| format!("shard {shard}")).collect()
     };
     wait_for_replica_moves(server, &format!("the replica on {from}"), pending_moves).await?;

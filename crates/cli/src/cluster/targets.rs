@@ -47,10 +47,16 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
         let _ = writeln!(out, "NOTE: {note}");
     }
 
-    let mut shown: Vec<&Value> =
-        targets.iter().filter(|target| !only_unhealthy || scrape_target_health_sort_key(target) < 3).collect();
+    let mut shown: Vec<&Value> = targets
+        .iter()
+        .filter(|target| !only_unhealthy || scrape_target_health_sort_key(target) < 3)
+        .collect();
     shown.sort_by_key(|target| {
-        (scrape_target_health_sort_key(target), json_str_field(target, "scrapePool"), json_str_field(target, "scrapeUrl"))
+        (
+            scrape_target_health_sort_key(target),
+            json_str_field(target, "scrapePool"),
+            json_str_field(target, "scrapeUrl"),
+        )
     });
     if shown.is_empty() {
         return out;

@@ -144,7 +144,11 @@ impl EvalGrid {
 /// Runs `isobar query compare`. The command succeeds if no result differs, no query fails, and at
 /// least one expression has equal, non-empty results.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-pub(super) fn run_query_compare_command(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
+pub(super) fn run_query_compare_command(
+    command: &Compare,
+    http_config: Option<&Path>,
+    json: bool,
+) -> ExitCode {
     match crate::block_on(compare_servers(command, http_config, json)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

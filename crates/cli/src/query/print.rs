@@ -98,8 +98,9 @@ fn parse_label_pairs(metric: &Value) -> Vec<(String, String)> {
 }
 
 fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
-    let mut formatted: Vec<String> =
-        pairs.map(|(name, value)| format!("{}={}", escape_for_terminal(name), quote_go_string(value))).collect();
+    let mut formatted: Vec<String> = pairs
+        .map(|(name, value)| format!("{}={}", escape_for_terminal(name), quote_go_string(value)))
+        .collect();
     formatted.sort_unstable();
     formatted.join(", ")
 }

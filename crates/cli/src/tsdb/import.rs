@@ -207,7 +207,9 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
         Err(code) => return code,
     };
     let result = command.series_and_time_selection_from_flags().map_err(|error| (2, error));
-    match result.and_then(|selection| import_and_verify_samples(&command, selection).map_err(|error| (1, error))) {
+    match result
+        .and_then(|selection| import_and_verify_samples(&command, selection).map_err(|error| (1, error)))
+    {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
         Ok(Verdict::OtherSender) => ExitCode::from(3),

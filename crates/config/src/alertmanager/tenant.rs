@@ -39,7 +39,10 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     for text in super::http_configs(&config)
         .flat_map(|(_, http)| [http.http_config_yaml(), http.sigv4_yaml().unwrap_or_default()])
     {
-        reject_file_and_environment_references(&yaml::parse_yaml_document(text).map_err(|error| error.to_string())?, &[])?;
+        reject_file_and_environment_references(
+            &yaml::parse_yaml_document(text).map_err(|error| error.to_string())?,
+            &[],
+        )?;
     }
     super::check_http_configs(&config)?;
 

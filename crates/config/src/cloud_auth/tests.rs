@@ -42,7 +42,9 @@ fn all_sigv4_keys_are_read() {
         load_remote_write_cloud_auth_provider(keys),
         Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) })
     );
-    assert!(matches!(load_remote_write_cloud_auth_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
+    assert!(
+        matches!(load_remote_write_cloud_auth_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps")
+    );
 
     let loaded = load_config_with_env("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
     assert!(loaded.inactive_keys.is_empty() && loaded.to_yaml().contains("role_arn: o"));
@@ -117,8 +119,11 @@ fn invalid_cloud_auth_is_rejected_as_in_prometheus() {
 
 #[test]
 fn oauth2_supports_the_jwt_bearer_grant() {
-    let oauth2 =
-        |keys: &str| load_config_with_remote_write_keys(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
+    let oauth2 = |keys: &str| {
+        load_config_with_remote_write_keys(&format!(
+            "oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"
+        ))
+    };
     let keys = "client_certificate_key_file: k, client_certificate_key_id: i, signature_algorithm: RS384, iss: s, \
                 audience: a, claims: {n: [1, x]}";
 

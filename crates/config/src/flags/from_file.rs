@@ -46,13 +46,15 @@ pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Resul
             .and_then(|saved| load(saved).ok())
             .ok_or(error)
     })?;
-    merge_config_file_values_with_command_line(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
+    merge_config_file_values_with_command_line(args, loaded.isobar.flags, &flags)
+        .map_err(|error| format!("{file}: {error}"))
 }
 
 /// Fails if a node would not start with the flag `values` from the configuration file and an empty
 /// command line.
 pub fn check_config_file_flags(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
-    merge_config_file_values_with_command_line(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
+    merge_config_file_values_with_command_line(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"]))
+        .map(drop)
 }
 
 fn merge_config_file_values_with_command_line(
@@ -108,7 +110,11 @@ mod tests {
     fn merge_config_and_command_line_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
         let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        merge_config_file_values_with_command_line(&args, load_config_with_isobar_section(block).unwrap().isobar.flags, &command_line)
+        merge_config_file_values_with_command_line(
+            &args,
+            load_config_with_isobar_section(block).unwrap().isobar.flags,
+            &command_line,
+        )
     }
 
     #[test]

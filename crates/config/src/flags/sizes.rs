@@ -165,11 +165,17 @@ mod tests {
 
     #[test]
     fn lowest_of_machine_memory_and_cgroup_limits_applies() {
-        assert_eq!(detect_memory_limit_from_mock_cgroup_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
+        assert_eq!(
+            detect_memory_limit_from_mock_cgroup_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]),
+            Some(8192)
+        );
         let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
         assert_eq!(detect_memory_limit_from_mock_cgroup_files("0::/a/b\n", &nested), Some(500));
         let version_1 = [("sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n")];
-        assert_eq!(detect_memory_limit_from_mock_cgroup_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
+        assert_eq!(
+            detect_memory_limit_from_mock_cgroup_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1),
+            Some(600)
+        );
     }
 
     #[test]

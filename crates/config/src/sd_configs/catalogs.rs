@@ -21,7 +21,9 @@ pub(super) fn read_service_catalog_sd_configs(section: &mut Section<'_>, sources
     read_dns_sd_configs(section, sources);
     read_polled_sd_configs(section, sources, ("consul", 30_000), read_consul_sd_config);
     read_polled_sd_configs(section, sources, ("docker", 60_000), |item, _| read_docker_sd_config(item));
-    read_polled_sd_configs(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd_config(item));
+    read_polled_sd_configs(section, sources, ("dockerswarm", 60_000), |item, _| {
+        read_docker_swarm_sd_config(item)
+    });
     read_polled_sd_configs(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd_config(item));
 }
 

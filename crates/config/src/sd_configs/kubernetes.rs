@@ -124,7 +124,8 @@ fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) ->
         if let Some(role) = item_role
             && !allowed_kubernetes_selector_roles(role).contains(&selected)
         {
-            let allowed: Vec<&str> = allowed_kubernetes_selector_roles(role).iter().map(|role| role.as_str()).collect();
+            let allowed: Vec<&str> =
+                allowed_kubernetes_selector_roles(role).iter().map(|role| role.as_str()).collect();
             let message = format!("{} role supports only {} selectors", role.as_str(), allowed.join(", "));
             section.report_validation_error("role", message);
         }

@@ -58,9 +58,11 @@ fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
         ),
         b"six" => encode_dns_response(query, 0, &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())]),
         b"_srv" => encode_dns_response(query, 0, &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")]),
-        b"mail" => {
-            encode_dns_response(query, 0, &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())])
-        }
+        b"mail" => encode_dns_response(
+            query,
+            0,
+            &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())],
+        ),
         b"zone" => encode_dns_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
         b"large" if !is_tcp => encode_dns_response(query, 0x0200, &[]),
         b"large" => encode_dns_response(query, 0, &vec![(1, vec![10, 0, 0, 9]); 2000]),
@@ -110,12 +112,25 @@ async fn assert_dns_discovery_targets(kind: RecordType, names: &[&str], want: &s
 
 #[tokio::test]
 async fn dns_records_of_each_type_become_targets() {
-    assert_dns_discovery_targets(RecordType::A, &["web"], "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n").await;
+    assert_dns_discovery_targets(
+        RecordType::A,
+        &["web"],
+        "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n",
+    )
+    .await;
     assert_dns_discovery_targets(RecordType::Aaaa, &["six."], "[fd00::1]:9100 dns_name=six.\n").await;
-    assert_dns_discovery_targets(RecordType::Mx, &["mail"], "mx.x.org:9100 dns_mx_record_target=mx.x.org. dns_name=mail\n")
-        .await;
-    assert_dns_discovery_targets(RecordType::Ns, &["zone"], "ns.x.org:9100 dns_name=zone dns_ns_record_target=ns.x.org.\n")
-        .await;
+    assert_dns_discovery_targets(
+        RecordType::Mx,
+        &["mail"],
+        "mx.x.org:9100 dns_mx_record_target=mx.x.org. dns_name=mail\n",
+    )
+    .await;
+    assert_dns_discovery_targets(
+        RecordType::Ns,
+        &["zone"],
+        "ns.x.org:9100 dns_name=zone dns_ns_record_target=ns.x.org.\n",
+    )
+    .await;
     assert_dns_discovery_targets(
         RecordType::Srv,
         &["_srv._tcp.x.org"],
@@ -123,7 +138,8 @@ async fn dns_records_of_each_type_become_targets() {
          b.x.org:81 dns_name=_srv._tcp.x.org dns_srv_record_port=81 dns_srv_record_target=b.x.org.\n",
     )
     .await;
-    assert_dns_discovery_targets(RecordType::A, &["large"], &"10.0.0.9:9100 dns_name=large\n".repeat(2000)).await;
+    assert_dns_discovery_targets(RecordType::A, &["large"], &"10.0.0.9:9100 dns_name=large\n".repeat(2000))
+        .await;
 }
 
 #[tokio::test]

@@ -18,7 +18,10 @@ use crate::groups::MAX_BYTES;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request for `path` to the Unix socket `file` and parses the JSON response.
-pub(super) async fn fetch_json_over_unix_socket<T: DeserializeOwned>(file: &str, path: &str) -> Result<T, ApiError> {
+pub(super) async fn fetch_json_over_unix_socket<T: DeserializeOwned>(
+    file: &str,
+    path: &str,
+) -> Result<T, ApiError> {
     let failed = |reason: String| ApiError::Failed { url: format!("unix://{file}{path}"), reason };
     let fetch = async {
         let stream = UnixStream::connect(file).await.map_err(|error| failed(error.to_string()))?;
@@ -89,7 +92,9 @@ mod tests {
         assert_eq!(fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
         let error = fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();
         assert!(error.contains("docker.sock/networks") && error.contains("500"), "{error}");
-        let missing = fetch_json_over_unix_socket::<Vec<u8>>("/nonexistent/docker.sock", "/networks").await.unwrap_err();
+        let missing = fetch_json_over_unix_socket::<Vec<u8>>("/nonexistent/docker.sock", "/networks")
+            .await
+            .unwrap_err();
         assert!(missing.to_string().contains("No such file"), "{missing}");
     }
 }

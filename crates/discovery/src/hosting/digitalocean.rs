@@ -39,7 +39,8 @@ impl DigitalOcean {
         };
         let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
         let items =
-            fetch_paginated_api_items(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
+            fetch_paginated_api_items(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string())
+                .await?;
         Ok(match self.role {
             Role::Droplets => items.iter().filter_map(|droplet| self.build_droplet_target(droplet)).collect(),
             Role::Databases => {

@@ -68,7 +68,8 @@ impl Hetzner {
 
     async fn list_all_pages(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
         let url = format!("{}/{name}?{filter}per_page=50&page=", self.server);
-        fetch_paginated_api_items(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
+        fetch_paginated_api_items(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64())
+            .await
     }
 
     fn build_cloud_target(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {

@@ -118,9 +118,11 @@ impl Linode {
         }
         labels.set("backups", if machine["backups"]["enabled"] == true { "enabled" } else { "disabled" });
 
-        for (name, list) in
-            [("tags", json_array_to_strings(&machine["tags"])), ("extra_ips", extra_ips), ("ipv6_ranges", routed)]
-        {
+        for (name, list) in [
+            ("tags", json_array_to_strings(&machine["tags"])),
+            ("extra_ips", extra_ips),
+            ("ipv6_ranges", routed),
+        ] {
             if !list.is_empty() {
                 labels.set(name, join_with_enclosing_separators(&list, &self.tag_separator));
             }

@@ -146,12 +146,13 @@ struct User {
 /// Parses a kubeconfig and returns the server of its current context. Relative paths are resolved
 /// against `dir`.
 fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
-    let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::serde_yaml_parser_options())
-        // Omit the YAML parser's message: it may quote a line that contains a secret key.
-        .map_err(|error| match error.location() {
-            Some(location) => format!("line {}: invalid kubeconfig", location.line()),
-            None => "invalid kubeconfig".to_owned(),
-        })?;
+    let config: KubeConfig =
+        serde_saphyr::from_str_with_options(text, golang::yaml::serde_yaml_parser_options())
+            // Omit the YAML parser's message: it may quote a line that contains a secret key.
+            .map_err(|error| match error.location() {
+                Some(location) => format!("line {}: invalid kubeconfig", location.line()),
+                None => "invalid kubeconfig".to_owned(),
+            })?;
 
     let name = &config.current_context;
     let context =

@@ -207,7 +207,10 @@ fn is_api_server_overloaded_or_restarting(error: &ApiError) -> bool {
 }
 
 /// Lists all objects page by page. Returns them with the resource version of the list.
-async fn list_kubernetes_objects_paginated<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(Vec<T>, String), ApiError> {
+async fn list_kubernetes_objects_paginated<T: DeserializeOwned>(
+    api: &Api,
+    path: &str,
+) -> Result<(Vec<T>, String), ApiError> {
     let mut items = Vec::new();
     let mut continue_token = String::new();
     loop {

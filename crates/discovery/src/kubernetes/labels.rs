@@ -207,8 +207,11 @@ impl Views {
 
         for rule in &ingress.spec.rules {
             let mut hosts = ingress.spec.tls.iter().flat_map(|tls| &tls.hosts);
-            let scheme =
-                if hosts.any(|pattern| ingress_tls_pattern_matches_host(pattern, &rule.host)) { "https" } else { "http" };
+            let scheme = if hosts.any(|pattern| ingress_tls_pattern_matches_host(pattern, &rule.host)) {
+                "https"
+            } else {
+                "http"
+            };
             let paths = match &rule.http {
                 Some(http) => http.paths.iter().map(|path| &*path.path).collect(),
                 None => vec!["/"],

@@ -50,8 +50,10 @@ impl MockApiServer {
         let events = watch::Sender::new(0);
         let server_state = Arc::clone(&state);
         let server_events = events.clone();
-        let server =
-            Server::start(move |request| handle_mock_kubernetes_api_request(&server_state, &server_events, request)).await;
+        let server = Server::start(move |request| {
+            handle_mock_kubernetes_api_request(&server_state, &server_events, request)
+        })
+        .await;
         Self { server, state, events }
     }
 
@@ -185,7 +187,12 @@ fn handle_mock_kubernetes_api_request(
             return error_response(410, "Expired");
         }
         drop(locked);
-        return stream_kubernetes_watch_events(Arc::clone(state), events.subscribe(), (kind, from, generation), is_selected);
+        return stream_kubernetes_watch_events(
+            Arc::clone(state),
+            events.subscribe(),
+            (kind, from, generation),
+            is_selected,
+        );
     }
 
     let objects = locked.objects.get(&kind).into_iter().flat_map(BTreeMap::values);
@@ -207,7 +214,10 @@ fn handle_mock_kubernetes_api_request(
     if end < objects.len() {
         metadata["continue"] = json!(format!("{version}:{end}"));
     }
-    http_200_response("application/json", json!({"metadata": metadata, "items": objects[from..end]}).to_string())
+    http_200_response(
+        "application/json",
+        json!({"metadata": metadata, "items": objects[from..end]}).to_string(),
+    )
 }
 
 /// Returns a streaming response with the changes after version `from`. Each batch of changes ends
@@ -250,7 +260,8 @@ fn stream_kubernetes_watch_events(
             .poll_recv(context)
             .map(|bytes| bytes.map(|bytes| Ok::<_, Infallible>(http_body::Frame::data(bytes))))
     });
-    let mut response = http_200_response("application/json", "").map(|_| BoxBody::new(StreamBody::new(frames)));
+    let mut response =
+        http_200_response("application/json", "").map(|_| BoxBody::new(StreamBody::new(frames)));
     response.headers_mut().remove("content-length");
     response
 }

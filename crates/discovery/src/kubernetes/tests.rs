@@ -211,7 +211,11 @@ async fn attached_node_and_namespace_labels_are_kept_current() {
     config.attach = Attach { node: true, namespace: true, ..Attach::default() };
     let mut running = RunningSource::start(config, &Context::for_tests());
     let found = running.wait_for_targets("10.0.0.1:80").await;
-    assert!(format_target_groups(&found).contains("kubernetes_namespace_label_zone=x"), "{}", format_target_groups(&found));
+    assert!(
+        format_target_groups(&found).contains("kubernetes_namespace_label_zone=x"),
+        "{}",
+        format_target_groups(&found)
+    );
 
     mock.put_object("/api/v1/nodes", named("n1", "south"));
     loop {

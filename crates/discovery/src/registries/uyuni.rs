@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http_client::Secret;
 use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
-use http_client::xml::{self, xml_elements_at_path, escape_xml_text};
+use http_client::xml::{self, escape_xml_text, xml_elements_at_path};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
@@ -146,7 +146,9 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
                     .collect::<Map<_, _>>(),
             )
         }
-        "array" => Value::Array(xml_elements_at_path(inner, "/data/value").iter().map(decode_xml_rpc_value).collect()),
+        "array" => Value::Array(
+            xml_elements_at_path(inner, "/data/value").iter().map(decode_xml_rpc_value).collect(),
+        ),
         "int" | "i4" | "i8" => json_scalar_to_string(inner).parse::<i64>().map_or(Value::Null, Value::from),
         "boolean" => Value::Bool(json_scalar_to_string(inner) == "1"),
         _ => inner.clone(),

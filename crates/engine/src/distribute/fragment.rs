@@ -321,9 +321,13 @@ mod tests {
     fn build_test_query_fragment(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
-        let plan =
-            plan_distributed_query(&expr, StepGrid::for_range_query(0, 600_000, 15_000), &ctx, Pushdown::Everything)
-                .unwrap();
+        let plan = plan_distributed_query(
+            &expr,
+            StepGrid::for_range_query(0, 600_000, 15_000),
+            &ctx,
+            Pushdown::Everything,
+        )
+        .unwrap();
         Fragment {
             tenant: TenantId::anonymous(),
             shards: vec![ShardId(0), ShardId(3), ShardId(200)],

@@ -5,7 +5,7 @@
 //! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`evaluate_pushed_down_subexpressions()`])
 //! and returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and
 //! [`Plan::evaluate_query_from_merged_partials`] evaluates the rest over them. If a part cannot be split exactly, its
-//! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate`]
+//! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate_promql_query`]
 //! over all series, wherever they are.
 //!
 //! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
@@ -28,7 +28,10 @@ pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use global_rules::{RecordedGaps, RegionMask, merge_samples_from_other_region};
 pub use partial::Partial;
 pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
-pub use run::{Delegate, GroupValues, evaluate_pushed_down_subexpressions, evaluate_subexpressions_with_external_aggregation};
+pub use run::{
+    Delegate, GroupValues, evaluate_pushed_down_subexpressions,
+    evaluate_subexpressions_with_external_aggregation,
+};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -133,7 +136,7 @@ pub struct Plan {
 /// down.
 ///
 /// # Errors
-/// The errors of [`crate::evaluate`] that do not depend on the data.
+/// The errors of [`crate::evaluate_promql_query`] that do not depend on the data.
 pub fn plan_distributed_query(
     expr: &Expr,
     grid: StepGrid,
@@ -190,8 +193,12 @@ impl Plan {
     /// Evaluates the root expression over the merged partials of all nodes.
     ///
     /// # Errors
-    /// The same errors as [`crate::evaluate`]. The partial must not have a [`Partial::error`].
-    pub fn evaluate_query_from_merged_partials(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
+    /// The same errors as [`crate::evaluate_promql_query`]. The partial must not have a [`Partial::error`].
+    pub fn evaluate_query_from_merged_partials(
+        self,
+        merged: Partial,
+        ctx: &EvalContext,
+    ) -> Result<EvalResult, EvalError> {
         let (value, annotations) = self
             .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_root_expression(node))?;
         Ok(EvalResult { value, annotations })

@@ -118,14 +118,16 @@ impl Partial {
             let result = match part.kind {
                 PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
                 PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
-                PartKind::Groups => match part.text.to_plan_node().ok().as_ref().map(aggregation_operator_of_plan_node) {
-                    Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(Groups::new(
-                        op,
-                        part.step_grid.count,
-                        budget,
-                    ))),
-                    _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
-                },
+                PartKind::Groups => {
+                    match part.text.to_plan_node().ok().as_ref().map(aggregation_operator_of_plan_node) {
+                        Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(Groups::new(
+                            op,
+                            part.step_grid.count,
+                            budget,
+                        ))),
+                        _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
+                    }
+                }
             };
             partial.push_subexpression_result(result, Annotations::default());
         }
@@ -342,14 +344,16 @@ impl Partial {
                         partial.transferred.1 += (remaining_before - reader.remaining_len()) as u64;
                         PartResult::Series(series, charge)
                     }
-                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(decode_evaluated_series(
-                        &mut reader,
-                        part.step_grid.count,
-                        budget,
-                    )?)),
+                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(
+                        decode_evaluated_series(&mut reader, part.step_grid.count, budget)?,
+                    )),
                     PartKind::Groups => {
                         let node = part.text.to_plan_node().map_err(|e| reader.corruption_error(&e))?;
-                        let groups = Groups::new(aggregation_operator_of_plan_node(&node)?, part.step_grid.count, budget);
+                        let groups = Groups::new(
+                            aggregation_operator_of_plan_node(&node)?,
+                            part.step_grid.count,
+                            budget,
+                        );
                         PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
                             &mut reader,
                             groups,

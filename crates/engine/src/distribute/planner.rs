@@ -11,7 +11,7 @@ use super::pushdown_table::{PushdownRule, pushdown_rule_for_promql_construct};
 use super::shardable::{can_evaluate_aggregation_input_per_shard, can_evaluate_expr_per_shard};
 use super::text::{PartText, format_selector};
 use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
-use crate::eval::{time_modifiers_for_info_function, info_matchers, subquery_evaluation_steps};
+use crate::eval::{info_matchers, subquery_evaluation_steps, time_modifiers_for_info_function};
 use crate::plan::{Kind, Node, Select};
 use crate::{EvalContext, EvalError};
 

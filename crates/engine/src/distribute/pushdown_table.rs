@@ -66,8 +66,10 @@ impl PushdownRow {
     /// Returns the display names of all PromQL constructs that this row of the pushdown table
     /// covers.
     pub fn promql_construct_names(&self) -> Vec<&'static str> {
-        let functions =
-            functions::all_promql_functions().iter().filter(|f| self.functions == Some(f.scope)).map(|f| f.name);
+        let functions = functions::all_promql_functions()
+            .iter()
+            .filter(|f| self.functions == Some(f.scope))
+            .map(|f| f.name);
         self.other_constructs.iter().copied().chain(functions).collect()
     }
 }

@@ -44,16 +44,20 @@ pub(crate) fn can_evaluate_expr_per_shard(node: &Node) -> bool {
         }
         Kind::Negate(inner) | Kind::Plus(inner) => {
             node.value_type() == ValueType::Vector
-                && pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::UNARY))
+                && pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(
+                    construct::UNARY,
+                ))
                 && can_evaluate_expr_per_shard(inner)
         }
         Kind::Call(call) => {
-            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_function(call.function)) && can_evaluate_function_args_per_shard(call)
+            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_function(call.function))
+                && can_evaluate_function_args_per_shard(call)
         }
         Kind::Binary(binary) => match (binary.lhs.value_type(), binary.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
-                pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::KEYED))
-                    && vector_matching_pairs_only_series_of_one_shard(binary)
+                pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(
+                    construct::KEYED,
+                )) && vector_matching_pairs_only_series_of_one_shard(binary)
                     && can_evaluate_expr_per_shard(&binary.lhs)
                     && can_evaluate_expr_per_shard(&binary.rhs)
             }
@@ -62,8 +66,9 @@ pub(crate) fn can_evaluate_expr_per_shard(node: &Node) -> bool {
             _ => false,
         },
         Kind::Aggregate(aggregation) => {
-            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(aggregation.op.as_str()))
-                && can_evaluate_aggregation_input_per_shard(aggregation)
+            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(
+                aggregation.op.as_str(),
+            )) && can_evaluate_aggregation_input_per_shard(aggregation)
         }
         Kind::Matrix(..) | Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
     }
@@ -91,7 +96,8 @@ fn can_evaluate_function_args_per_shard(call: &Call) -> bool {
 }
 
 pub(super) fn can_evaluate_aggregation_input_per_shard(aggregation: &AggregateNode) -> bool {
-    can_evaluate_expr_per_shard(&aggregation.inner) && aggregation.param.as_ref().is_none_or(is_expr_independent_of_series_data)
+    can_evaluate_expr_per_shard(&aggregation.inner)
+        && aggregation.param.as_ref().is_none_or(is_expr_independent_of_series_data)
 }
 
 /// Whether the series that a binary operation pairs are always on the same shard, because its

@@ -175,7 +175,8 @@ fn set_expression_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'
 
 /// Whether two plans are equal, ignoring the `evaluate_once` flag of their top nodes.
 fn are_query_plans_equal(a: &Node, b: &Node) -> bool {
-    let children_equal = |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && are_query_plans_equal(a, b);
+    let children_equal =
+        |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && are_query_plans_equal(a, b);
     let lists_equal =
         |a: &[Node], b: &[Node]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| children_equal(a, b));
 
@@ -248,7 +249,10 @@ mod tests {
 
     #[test]
     fn pushed_down_expressions_round_trip_through_promql_text() {
-        assert_query_plan_round_trips_through_text("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
+        assert_query_plan_round_trips_through_text(
+            "sum by (b, a) (rate(x[5m]))",
+            "sum by (a, b) (rate(x[5m]))",
+        );
         assert_query_plan_round_trips_through_text("x @ end() offset -1m", "x @ 7200.000 offset -1m");
         assert_query_plan_round_trips_through_text("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
         assert_query_plan_round_trips_through_text("(x + -1) * 2", "(x + (-1)) * 2");
@@ -258,7 +262,10 @@ mod tests {
             "max_over_time((x offset 1m)[step()*5:] @ 5)",
             "max_over_time((x offset 1m)[5m:1m] @ 5.000)",
         );
-        assert_query_plan_round_trips_through_text("histogram_count(sum(rate(h[5m])))", "histogram_count(sum(rate(h[5m])))");
+        assert_query_plan_round_trips_through_text(
+            "histogram_count(sum(rate(h[5m])))",
+            "histogram_count(sum(rate(h[5m])))",
+        );
         assert_query_plan_round_trips_through_text(
             r#"{"a.b", c=~"d|e", z!="", __name__!="q"}"#,
             r#"{__name__!="q",__name__="a.b",c=~"d|e",z!=""}"#,

@@ -45,7 +45,9 @@ type LabeledStatistic = (Option<(String, String)>, Statistic);
 
 impl Evaluator<'_> {
     pub(super) fn histogram_quantile(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [quantile, vector] = call.args.as_slice() else { return fail_with_unexpected_function_arguments(call) };
+        let [quantile, vector] = call.args.as_slice() else {
+            return fail_with_unexpected_function_arguments(call);
+        };
         let values = self.evaluate_scalar(quantile)?;
         self.warn_about_out_of_range_quantiles(&values, quantile.span);
         self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, Statistic::Quantile(values))], sink)
@@ -55,7 +57,9 @@ impl Evaluator<'_> {
         let [vector, label, quantiles @ ..] = call.args.as_slice() else {
             return fail_with_unexpected_function_arguments(call);
         };
-        let Some(label) = promql_string_literal_value(label) else { return fail_with_unexpected_function_arguments(call) };
+        let Some(label) = promql_string_literal_value(label) else {
+            return fail_with_unexpected_function_arguments(call);
+        };
         let mut statistics = Vec::new();
         for quantile in quantiles {
             let values = self.evaluate_scalar(quantile)?;
@@ -79,7 +83,9 @@ impl Evaluator<'_> {
     }
 
     pub(super) fn histogram_fraction(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [lower, upper, vector] = call.args.as_slice() else { return fail_with_unexpected_function_arguments(call) };
+        let [lower, upper, vector] = call.args.as_slice() else {
+            return fail_with_unexpected_function_arguments(call);
+        };
         let statistic = Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
         self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, statistic)], sink)
     }

@@ -1,7 +1,7 @@
 //! The `count_values` aggregation, which counts how many series of a group have each value.
 
 use model::LabelsBuilder;
-use promql::quote::{quote_go_string, quote_bytes};
+use promql::quote::{quote_bytes, quote_go_string};
 
 use super::Evaluator;
 use super::aggregate::Grouping;
@@ -62,7 +62,11 @@ impl Evaluator<'_> {
 }
 
 /// Increments the series count of the aggregation group `key` at the query step `step`.
-fn increment_aggregation_group_series_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
+fn increment_aggregation_group_series_count(
+    groups: &mut Groups,
+    key: &[u8],
+    step: usize,
+) -> Result<(), EvalError> {
     if let State::Count(counts) = &mut groups.get_or_create_group_accumulator(key)?.state {
         counts[step] += 1;
     }

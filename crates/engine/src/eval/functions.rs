@@ -160,7 +160,9 @@ impl Evaluator<'_> {
                 let mut series_counts = vec![0u8; self.num_steps()];
                 let mut values = vec![f64::NAN; self.num_steps()];
                 self.evaluate_vector_to_sink(&call.args[0], &mut |column| {
-                    for (step, value) in column.floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v)) {
+                    for (step, value) in
+                        column.floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v))
+                    {
                         series_counts[step] = series_counts[step].saturating_add(1);
                         values[step] = if series_counts[step] == 1 { *value } else { f64::NAN };
                     }
@@ -237,7 +239,11 @@ impl Evaluator<'_> {
         self.map_float_samples(input, sink, |step, v| {
             // As with Go's `math.Min` and `math.Max`, clamping to a NaN bound yields NaN unless an
             // infinity determines the result.
-            if high[step] < low[step] { ABSENT } else { math::max_like_go(low[step], math::min_like_go(high[step], v)) }
+            if high[step] < low[step] {
+                ABSENT
+            } else {
+                math::max_like_go(low[step], math::min_like_go(high[step], v))
+            }
         })
     }
 

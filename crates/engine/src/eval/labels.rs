@@ -68,7 +68,9 @@ fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, o
 
 impl Evaluator<'_> {
     pub(super) fn evaluate_label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return fail_with_invalid_string_arguments(call) };
+        let [vector, rest @ ..] = call.args.as_slice() else {
+            return fail_with_invalid_string_arguments(call);
+        };
         let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
         let [destination, replacement, source_label, pattern] = texts[..] else {
             return fail_with_invalid_string_arguments(call);
@@ -94,7 +96,9 @@ impl Evaluator<'_> {
     }
 
     pub(super) fn evaluate_label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return fail_with_invalid_string_arguments(call) };
+        let [vector, rest @ ..] = call.args.as_slice() else {
+            return fail_with_invalid_string_arguments(call);
+        };
         let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
         let [destination, separator, sources @ ..] = &texts[..] else {
             return fail_with_invalid_string_arguments(call);

@@ -89,7 +89,8 @@ fn add_range_boundary_samples(floats: &[Point], start: i64, end: i64, smoothed: 
     }
 
     let pair = |p: &Point| (p.timestamp, p.value);
-    let between = |a: &Point, b: &Point, time: i64| interpolate_between_float_samples(pair(a), pair(b), time, false);
+    let between =
+        |a: &Point, b: &Point, time: i64| interpolate_between_float_samples(pair(a), pair(b), time, false);
     let left = match floats.get(first + 1) {
         Some(next) if smoothed && floats[first].timestamp < start => between(&floats[first], next, start),
         _ => floats[first].value,

@@ -26,7 +26,7 @@ mod split;
 mod topk;
 
 pub use info::info_name_matchers;
-pub(crate) use info::{time_modifiers_for_info_function, info_matchers};
+pub(crate) use info::{info_matchers, time_modifiers_for_info_function};
 pub(crate) use ranges::subquery_evaluation_steps;
 pub(crate) use remote_results::{RemoteResult, RemoteResults};
 pub(crate) use select::SelectOptions;
@@ -207,8 +207,9 @@ impl<'a> Evaluator<'a> {
             let mut series = Series { labels: column.labels.clone(), ..Series::default() };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());
-                let present =
-                    step_times(self.grid).zip(&column.floats).filter(|(_, v)| !crate::column::is_missing_value_marker(**v));
+                let present = step_times(self.grid)
+                    .zip(&column.floats)
+                    .filter(|(_, v)| !crate::column::is_missing_value_marker(**v));
                 series.floats.extend(present.map(|(timestamp, value)| Point { timestamp, value: *value }));
             }
             for (step, timestamp) in step_times(self.grid).enumerate().take(column.histograms.len()) {

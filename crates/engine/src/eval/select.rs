@@ -279,7 +279,8 @@ impl Evaluator<'_> {
                     match (next.checked_sub(1).map(|index| near_floats[index]), near_floats.get(next)) {
                         (_, Some(exact)) if exact.0 == time => column.floats[step] = exact.1,
                         (Some(before), Some(after)) => {
-                            column.floats[step] = interpolate_between_float_samples(before, *after, time, false);
+                            column.floats[step] =
+                                interpolate_between_float_samples(before, *after, time, false);
                         }
                         (Some(before), None) => column.floats[step] = before.1,
                         (None, _) => {}

@@ -113,7 +113,9 @@ impl Evaluator<'_> {
             });
         }
 
-        debug_assert!(columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_missing_value_marker(*v))));
+        debug_assert!(
+            columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_missing_value_marker(*v)))
+        );
         columns.list.iter_mut().try_for_each(sink)
     }
 }

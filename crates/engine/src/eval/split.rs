@@ -33,7 +33,9 @@ impl SplitSamples {
         self.start_timestamps.clear();
         std::mem::swap(&mut self.omitted, &mut data.omitted);
 
-        if data.histograms.is_empty() && !data.values.iter().fold(false, |any, v| any | is_missing_value_marker(*v)) {
+        if data.histograms.is_empty()
+            && !data.values.iter().fold(false, |any, v| any | is_missing_value_marker(*v))
+        {
             std::mem::swap(&mut self.timestamps, &mut data.timestamps);
             std::mem::swap(&mut self.values, &mut data.values);
             if with_starts {

@@ -127,7 +127,9 @@ impl Evaluator<'_> {
         for members in &groups {
             self.ctx.budget.check_cancellation_and_limits()?;
             match aggregation.op {
-                AggregateOp::LimitRatio => select_series_for_limit_ratio(members, &params, &columns.list, &mut kept),
+                AggregateOp::LimitRatio => {
+                    select_series_for_limit_ratio(members, &params, &columns.list, &mut kept)
+                }
                 AggregateOp::Limitk => select_limitk(members, &params, &columns.list, &mut kept),
                 _ => self.select_top_or_bottom_k(
                     aggregation.op,
@@ -204,7 +206,9 @@ impl Evaluator<'_> {
             // The caller has checked that `k` fits into an i64.
             let k = (*k as i64).clamp(0, members.len() as i64) as usize;
             candidates.clear();
-            candidates.extend(members.iter().filter(|index| !is_missing_value_marker(columns[**index].floats[step])));
+            candidates.extend(
+                members.iter().filter(|index| !is_missing_value_marker(columns[**index].floats[step])),
+            );
             if k == 0 {
                 continue;
             }
@@ -235,12 +239,14 @@ impl Evaluator<'_> {
 /// For `topk` or `bottomk` with a single group and step, removes the float series that are
 /// outranked by `k` others, so that their labels need no processing. `k` must be at least 1.
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
-    let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_missing_value_marker(*v)).collect();
+    let mut values: Vec<f64> =
+        columns.iter().map(|c| c.floats[0]).filter(|v| !is_missing_value_marker(*v)).collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
         let (_, kth, _) =
             values.select_nth_unstable_by(k - 1, |a, b| compare_for_topk_or_bottomk(op, *a, *b));
-        columns
-            .retain(|c| is_missing_value_marker(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le());
+        columns.retain(|c| {
+            is_missing_value_marker(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le()
+        });
     }
 }
 
@@ -264,7 +270,12 @@ fn select_limitk(members: &[usize], params: &[f64], columns: &[Column], kept: &m
     }
 }
 
-fn select_series_for_limit_ratio(members: &[usize], params: &[f64], columns: &[Column], kept: &mut [Option<Column>]) {
+fn select_series_for_limit_ratio(
+    members: &[usize],
+    params: &[f64],
+    columns: &[Column],
+    kept: &mut [Option<Column>],
+) {
     for index in members {
         let hash_ratio = label_hash_ratio(&columns[*index].labels);
         for (step, limit) in params.iter().enumerate().filter(|(step, _)| columns[*index].has_value(*step)) {

@@ -155,7 +155,9 @@ fn add_buckets(
 
     let mut layout = LayoutBuilder::default();
     let mut left = iter_bucket_indexes_and_counts(spans, buckets).peekable();
-    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+    for (index, count) in
+        iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index))
+    {
         while let Some((own_index, value)) = left.next_if(|(next_index, _)| *next_index < index) {
             layout.push(own_index, value);
         }

@@ -71,7 +71,12 @@ impl LayoutBuilder {
 }
 
 /// Converts spans and buckets to the coarser schema `to`.
-pub(super) fn merge_buckets_into_coarser_schema(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<Span>, Vec<f64>) {
+pub(super) fn merge_buckets_into_coarser_schema(
+    spans: &[Span],
+    buckets: &[f64],
+    from: i8,
+    to: i8,
+) -> (Vec<Span>, Vec<f64>) {
     let mut layout = LayoutBuilder::default();
     let mut last = None;
     for (index, count) in iter_bucket_indexes_and_counts(spans, buckets) {

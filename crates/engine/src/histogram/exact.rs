@@ -81,7 +81,8 @@ impl BucketSums {
 
     fn sums_by_bucket_index(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
-        let indices: Vec<i32> = iter_bucket_indexes_and_counts(&self.spans, &placeholders).map(|(index, _)| index).collect();
+        let indices: Vec<i32> =
+            iter_bucket_indexes_and_counts(&self.spans, &placeholders).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
@@ -141,7 +142,11 @@ impl LayoutSum {
         self.schema == h.schema
             && self.zero_threshold.to_bits() == h.zero_threshold.to_bits()
             && self.custom_bounds().len() == custom_bucket_bounds(h).len()
-            && self.custom_bounds().iter().zip(custom_bucket_bounds(h)).all(|(a, b)| a.to_bits() == b.to_bits())
+            && self
+                .custom_bounds()
+                .iter()
+                .zip(custom_bucket_bounds(h))
+                .all(|(a, b)| a.to_bits() == b.to_bits())
     }
 }
 

@@ -15,7 +15,10 @@ mod trim;
 mod zero;
 
 pub(crate) use add::{AddOutcome, Incompatible, add_histogram, subtract_histogram};
-pub(crate) use buckets::{Bucket, histogram_buckets_in_ascending_order, fraction_of_bucket_below_value, compact_histogram, copy_histogram_to_coarser_schema};
+pub(crate) use buckets::{
+    Bucket, compact_histogram, copy_histogram_to_coarser_schema, fraction_of_bucket_below_value,
+    histogram_buckets_in_ascending_order,
+};
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{histograms_equal, is_counter_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};

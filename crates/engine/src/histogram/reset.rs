@@ -4,7 +4,9 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span, exponential_bucket_upper_bound};
 
 use super::add::are_bucket_bounds_equal;
-use super::buckets::{bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts, histogram_bucket_upper_bound};
+use super::buckets::{
+    bucket_index_in_coarser_schema, histogram_bucket_upper_bound, iter_bucket_indexes_and_counts,
+};
 use super::custom_bucket_bounds;
 use super::zero::zero_bucket_count_for_threshold;
 
@@ -68,12 +70,17 @@ fn has_bucket_reset(
 
     let custom = h.has_custom_buckets();
     let is_outside_zero_bucket = |index: i32| {
-        custom || h.zero_threshold == 0.0 || exponential_bucket_upper_bound(index, h.schema) > h.zero_threshold
+        custom
+            || h.zero_threshold == 0.0
+            || exponential_bucket_upper_bound(index, h.schema) > h.zero_threshold
     };
     let mut now = iter_bucket_indexes_and_counts(spans, buckets).peekable();
     let mut before = iter_bucket_indexes_and_counts(previous_spans, previous_buckets)
         .map(|(index, count)| {
-            (if custom { index } else { bucket_index_in_coarser_schema(index, previous.schema, h.schema) }, count)
+            (
+                if custom { index } else { bucket_index_in_coarser_schema(index, previous.schema, h.schema) },
+                count,
+            )
         })
         .peekable();
 
@@ -102,9 +109,11 @@ fn has_bucket_reset(
 fn has_counter_reset_in_shared_buckets(h: &Histogram, previous: &Histogram) -> bool {
     let current_bounds = custom_bucket_bounds(h);
     let previous_bounds = custom_bucket_bounds(previous);
-    let upper = |custom: &[f64], h: &Histogram, index: i32| histogram_bucket_upper_bound(index, h.schema, custom);
+    let upper =
+        |custom: &[f64], h: &Histogram, index: i32| histogram_bucket_upper_bound(index, h.schema, custom);
     let mut now = iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).peekable();
-    let mut before = iter_bucket_indexes_and_counts(&previous.positive_spans, &previous.positive_buckets).peekable();
+    let mut before =
+        iter_bucket_indexes_and_counts(&previous.positive_spans, &previous.positive_buckets).peekable();
     let common =
         current_bounds.iter().filter(|b| previous_bounds.contains(b)).copied().chain([f64::INFINITY]);
 
@@ -133,7 +142,8 @@ pub(crate) fn histograms_equal(a: &Histogram, b: &Histogram) -> bool {
     a.schema == b.schema
         && same_bits(a.count, b.count)
         && same_bits(a.sum, b.sum)
-        && (!a.has_custom_buckets() || are_bucket_bounds_equal(custom_bucket_bounds(a), custom_bucket_bounds(b)))
+        && (!a.has_custom_buckets()
+            || are_bucket_bounds_equal(custom_bucket_bounds(a), custom_bucket_bounds(b)))
         && a.zero_threshold == b.zero_threshold
         && same_bits(a.zero_count, b.zero_count)
         && buckets_equal(&a.positive_spans, &a.positive_buckets, &b.positive_spans, &b.positive_buckets)

@@ -5,7 +5,8 @@ use model::Histogram;
 use model::histogram::{Span, exponential_bucket_upper_bound};
 
 use super::add::{
-    AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, merge_reset_hints, are_bucket_bounds_equal,
+    AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, are_bucket_bounds_equal,
+    merge_reset_hints,
 };
 use super::buckets::{LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts};
 use super::zero::reconcile_histogram_zero_buckets;
@@ -54,7 +55,8 @@ impl HistogramSum {
         }
 
         let custom = h.has_custom_buckets();
-        let zero = if custom { None } else { Some(reconcile_histogram_zero_buckets(h, other, &mut self.terms)) };
+        let zero =
+            if custom { None } else { Some(reconcile_histogram_zero_buckets(h, other, &mut self.terms)) };
         if custom && !are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(other)) {
             outcome.bounds_reconciled = true;
             add_histogram_on_common_bucket_bounds(h, other, 1.0, &mut self.terms);
@@ -167,7 +169,9 @@ fn add_buckets_compensated(
     let mut layout = LayoutBuilder::default();
     let mut merged_terms = Vec::with_capacity(terms.len() + other_buckets.len());
     let mut left = iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter().copied()).peekable();
-    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+    for (index, count) in
+        iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index))
+    {
         while let Some(((own_index, value), term)) = left.next_if(|((next_index, _), _)| *next_index < index)
         {
             layout.push(own_index, value);

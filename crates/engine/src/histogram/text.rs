@@ -5,7 +5,9 @@ use std::fmt::Write;
 
 use model::Histogram;
 
-use super::buckets::{Bucket, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram};
+use super::buckets::{
+    Bucket, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram,
+};
 use model::number::format_float_in_go_g_format as general;
 
 /// Formats `h` as `{count:2, sum:3, (1,2]:2}`, omitting empty buckets.

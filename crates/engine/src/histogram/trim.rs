@@ -3,7 +3,8 @@
 use model::Histogram;
 
 use super::buckets::{
-    Bucket, fraction_of_bucket_below_value, compact_histogram, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram,
+    Bucket, compact_histogram, fraction_of_bucket_below_value, iter_negative_histogram_buckets,
+    iter_positive_histogram_buckets, zero_bucket_of_histogram,
 };
 
 /// Keeps the observations below `cutoff` if `trim_upper` is set, or else those above it,
@@ -47,8 +48,13 @@ pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
     let has_negative = trim_side(negative, &mut h.negative_buckets, false);
 
     if h.zero_count > 0.0 {
-        let (keep, middle) =
-            trim_histogram_zero_bucket_at_cutoff(&zero_bucket_of_histogram(h), cutoff, trim_upper, has_negative, has_positive);
+        let (keep, middle) = trim_histogram_zero_bucket_at_cutoff(
+            &zero_bucket_of_histogram(h),
+            cutoff,
+            trim_upper,
+            has_negative,
+            has_positive,
+        );
         if h.zero_count != keep {
             h.zero_count = keep;
             was_trimmed = true;

@@ -3,7 +3,10 @@
 use model::Histogram;
 use model::histogram::Span;
 
-use super::buckets::{LayoutBuilder, compact_histogram, iter_bucket_indexes_and_counts, iter_negative_histogram_buckets, iter_positive_histogram_buckets};
+use super::buckets::{
+    LayoutBuilder, compact_histogram, iter_bucket_indexes_and_counts, iter_negative_histogram_buckets,
+    iter_positive_histogram_buckets,
+};
 use super::sum::CompensationTerms;
 use crate::kahan::compensated_add;
 

@@ -21,7 +21,12 @@ use crate::histogram::{
 
 /// Interpolates linearly between two samples at `time`. With `reset`, the counter is assumed to
 /// start from zero.
-pub(crate) fn interpolate_between_float_samples(before: (i64, f64), after: (i64, f64), time: i64, reset: bool) -> f64 {
+pub(crate) fn interpolate_between_float_samples(
+    before: (i64, f64),
+    after: (i64, f64),
+    time: i64,
+    reset: bool,
+) -> f64 {
     let start = if reset { 0.0 } else { before.1 };
     start + (after.1 - start) * (time - before.0) as f64 / (after.0 - before.0) as f64
 }
@@ -108,7 +113,11 @@ fn insert_zeros_at_start_timestamps<T: Clone>(
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of floats.
-pub(super) fn anchored_or_smoothed_float_rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
+pub(super) fn anchored_or_smoothed_float_rate(
+    w: &Window<'_>,
+    is_counter: bool,
+    per_second: bool,
+) -> Option<Cell> {
     let mut points: Vec<(i64, f64)> = w.timestamps.iter().copied().zip(w.values.iter().copied()).collect();
     if is_counter && !w.start_timestamps.is_empty() {
         points = insert_zeros_at_start_timestamps(

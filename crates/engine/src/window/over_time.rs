@@ -34,7 +34,10 @@ pub(super) fn avg_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Op
 }
 
 /// Returns the first histogram. Returns `None` and adds a warning if the window also has floats.
-fn first_histogram_unless_range_has_floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
+fn first_histogram_unless_range_has_floats<'a>(
+    w: &Window<'a>,
+    site: &mut AnnotationSite<'_>,
+) -> Option<&'a Histogram> {
     if !w.values.is_empty() {
         site.annotate_mixed_types();
         return None;

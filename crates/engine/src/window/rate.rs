@@ -10,8 +10,8 @@ use super::{AnnotationSite, TimedHistogram, Window, extended, start_timestamps};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{
-    add_histogram, compact_histogram, copy_histogram_to_coarser_schema, divide_histogram, is_counter_reset, multiply_histogram,
-    subtract_histogram,
+    add_histogram, compact_histogram, copy_histogram_to_coarser_schema, divide_histogram, is_counter_reset,
+    multiply_histogram, subtract_histogram,
 };
 
 /// Returns the difference over the window, extrapolated to the ends of the range. It is corrected
@@ -41,7 +41,8 @@ pub(super) fn extrapolated_rate(
         let last = *w.timestamps.last()?;
         let intervals = w.timestamps.len() - 1;
         let difference = w.values[intervals] - w.values[0];
-        let difference = if is_counter { correct_for_counter_resets(w, difference, site) } else { difference };
+        let difference =
+            if is_counter { correct_for_counter_resets(w, difference, site) } else { difference };
         let start = if is_counter { w.start_timestamps.first().copied().unwrap_or(0) } else { 0 };
         let (factor, from_zero) =
             rate_extrapolation_factor(w, first, last, intervals, start, is_counter, w.values[0], difference)?;
@@ -238,7 +239,8 @@ fn extrapolated_histogram_rate(
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
     let intervals = w.histograms.len() - 1;
-    let mut result = if intervals > 0 { Some(histogram_difference_over_range(w, is_counter, site)?) } else { None };
+    let mut result =
+        if intervals > 0 { Some(histogram_difference_over_range(w, is_counter, site)?) } else { None };
 
     let start = if is_counter { w.histogram_starts.first().copied().unwrap_or(0) } else { 0 };
     let count_increase = result.as_ref().map_or(0.0, |h| h.count);

@@ -84,7 +84,11 @@ pub(super) fn double_exponential_smoothing(
 /// Returns the area under the samples. Each interval is weighted with its left value (method 0),
 /// its right value (1) or their mean (2, also the default for a missing or invalid method). NaN
 /// counts as zero.
-pub(super) fn evaluate_promql_integral(w: &Window<'_>, method: Option<f64>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn evaluate_promql_integral(
+    w: &Window<'_>,
+    method: Option<f64>,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }

@@ -129,7 +129,8 @@ fn classify_samples_against_stored(
             continue;
         }
         if sample_value_fingerprint(data, position) == sample_value_fingerprint(stored, next)
-            && start_timestamp_at_sample_position(data, position) == start_timestamp_at_sample_position(stored, next)
+            && start_timestamp_at_sample_position(data, position)
+                == start_timestamp_at_sample_position(stored, next)
         {
             result.identical += 1;
         } else {

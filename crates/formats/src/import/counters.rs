@@ -63,8 +63,9 @@ impl<'a> ResetGuard<'a> {
             other_replica_resets: find_counter_resets(other),
             has_mismatch: false,
         };
-        guard.has_mismatch =
-            non_stale_counter_samples(other).into_iter().any(|sample| guard.causes_false_counter_reset(sample));
+        guard.has_mismatch = non_stale_counter_samples(other)
+            .into_iter()
+            .any(|sample| guard.causes_false_counter_reset(sample));
         guard
     }
 

@@ -9,7 +9,8 @@ use model::seam::SeriesData;
 
 use super::counters::ResetGuard;
 use super::{
-    copy_samples_at_positions, is_staleness_marker_at_position, sample_positions_in_time_range, sample_value_fingerprint,
+    copy_samples_at_positions, is_staleness_marker_at_position, sample_positions_in_time_range,
+    sample_value_fingerprint,
 };
 
 /// The scrape interval in milliseconds that is assumed when each replica has a single sample.
@@ -42,7 +43,10 @@ pub fn fill_gaps_from_other_replica(preferred: &SeriesData, other: &SeriesData) 
 
 /// Fills the gaps of `preferred` from `other` like [`fill_gaps_from_other_replica`], for callers that prevent false
 /// counter resets themselves.
-pub fn fill_gaps_from_replica_without_counter_reset_check(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+pub fn fill_gaps_from_replica_without_counter_reset_check(
+    preferred: &SeriesData,
+    other: &SeriesData,
+) -> SeriesData {
     merge_replica_samples(preferred, other, false)
 }
 
@@ -54,8 +58,9 @@ fn merge_replica_samples(preferred: &SeriesData, other: &SeriesData, guards_coun
     let has_same_writes = 2 * identical > preferred.timestamps.len().min(other.timestamps.len());
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
 
-    let value_positions: Vec<usize> =
-        (0..preferred.timestamps.len()).filter(|at| !is_staleness_marker_at_position(preferred, *at)).collect();
+    let value_positions: Vec<usize> = (0..preferred.timestamps.len())
+        .filter(|at| !is_staleness_marker_at_position(preferred, *at))
+        .collect();
     let reset_guard = (guards_counters && !has_same_writes).then(|| ResetGuard::new(preferred, other));
     let fills_gap = |position: usize| {
         let timestamp = other.timestamps[position];
@@ -87,7 +92,8 @@ fn merge_replica_samples(preferred: &SeriesData, other: &SeriesData, guards_coun
     };
 
     let kept = (0..preferred.timestamps.len()).filter(|at| {
-        !is_staleness_marker_at_position(preferred, *at) || !has_non_stale_sample_after(other, preferred.timestamps[*at])
+        !is_staleness_marker_at_position(preferred, *at)
+            || !has_non_stale_sample_after(other, preferred.timestamps[*at])
     });
     let added = (0..other.timestamps.len()).filter(|at| match is_staleness_marker_at_position(other, *at) {
         true => !has_non_stale_sample_after(preferred, other.timestamps[*at]),
@@ -96,7 +102,11 @@ fn merge_replica_samples(preferred: &SeriesData, other: &SeriesData, guards_coun
     let mut merged = copy_samples_at_positions(preferred, kept);
     merged.merge_samples(&copy_samples_at_positions(other, added));
 
-    let is_repeated_marker = |at: usize| at > 0 && is_staleness_marker_at_position(&merged, at) && is_staleness_marker_at_position(&merged, at - 1);
+    let is_repeated_marker = |at: usize| {
+        at > 0
+            && is_staleness_marker_at_position(&merged, at)
+            && is_staleness_marker_at_position(&merged, at - 1)
+    };
     copy_samples_at_positions(&merged, (0..merged.timestamps.len()).filter(|at| !is_repeated_marker(*at)))
 }
 

@@ -18,7 +18,8 @@ pub(super) fn to_custom_buckets_histogram(point: &Point<'_>) -> Result<Histogram
     let inf_count = point.count.saturating_sub(finite.iter().sum());
     let counts = (0..).zip(finite.iter().copied()).chain([(bounds.len() as i64, inf_count)]);
     let (positive_spans, positive_buckets) =
-        build_histogram_bucket_spans(counts.map(|(index, count)| (index, count as f64))).ok_or("bucket index out of range")?;
+        build_histogram_bucket_spans(counts.map(|(index, count)| (index, count as f64)))
+            .ok_or("bucket index out of range")?;
 
     Ok(Histogram {
         integer: true,

@@ -126,7 +126,8 @@ pub(super) fn translate_metric_name(
     let mut out = if strategy.adds_unit_and_type_suffixes() {
         escape_metric_name_and_add_suffixes(name, unit, kind)
     } else {
-        let parts = name.split(|c| !is_ascii_alphanumeric_or_colon(c) && c != '_').filter(|part| !part.is_empty());
+        let parts =
+            name.split(|c| !is_ascii_alphanumeric_or_colon(c) && c != '_').filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join("_")
     };
     if out.starts_with(|c: char| c.is_ascii_digit()) {
@@ -142,7 +143,8 @@ pub(super) fn translate_metric_name(
 /// Builds the escaped name with unit and type suffixes. It splits the name into tokens, so that no
 /// suffix appears twice.
 fn escape_metric_name_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
-    let mut tokens: Vec<&str> = name.split(|c| !is_ascii_alphanumeric_or_colon(c)).filter(|part| !part.is_empty()).collect();
+    let mut tokens: Vec<&str> =
+        name.split(|c| !is_ascii_alphanumeric_or_colon(c)).filter(|part| !part.is_empty()).collect();
 
     let (main, per) = unit_suffixes(unit);
     let main = sanitize_unit(&main);

@@ -232,8 +232,11 @@ impl<'a> Translator<'a> {
     ) -> Result<(), DecodeError> {
         let fields = decode_otlp_metric_fields(wire)?;
         let Some((field, data)) = fields.data else { return Ok(()) };
-        let (temporality, monotonic) =
-            if matches!(field, 7 | 9 | 10) { decode_otlp_temporality_and_monotonicity(data)? } else { (CUMULATIVE, false) };
+        let (temporality, monotonic) = if matches!(field, 7 | 9 | 10) {
+            decode_otlp_temporality_and_monotonicity(data)?
+        } else {
+            (CUMULATIVE, false)
+        };
         let (point_type, kind, suffix_kind) = match field {
             5 => (PointType::Number, MetricKind::Gauge, SuffixKind::Gauge),
             7 if monotonic => (PointType::Number, MetricKind::Counter, SuffixKind::Counter),
@@ -261,7 +264,10 @@ impl<'a> Translator<'a> {
             original_name: fields.name,
             name,
             point_type,
-            type_and_unit: self.settings.type_and_unit_labels.then(|| (kind, translate_otlp_unit(fields.unit))),
+            type_and_unit: self
+                .settings
+                .type_and_unit_labels
+                .then(|| (kind, translate_otlp_unit(fields.unit))),
             is_sum: field == 7,
             is_monotonic: monotonic,
             delta_mode,
@@ -402,7 +408,8 @@ impl<'a> Translator<'a> {
             )));
         }
 
-        let mut labels = match build_otlp_data_point_labels(&point.attributes, resource, scope, self.settings) {
+        let mut labels = match build_otlp_data_point_labels(&point.attributes, resource, scope, self.settings)
+        {
             Ok(labels) => labels,
             Err(reason) => return Ok(Err(with_metric_name(reason))),
         };

@@ -160,7 +160,8 @@ static SUMMARY_POINT: [Field; 7] = [
     singular_protobuf_field(8, "flags", Kind::Varint),
 ];
 
-static QUANTILE: [Field; 2] = [singular_protobuf_field(1, "quantile", Kind::Double), double_field_with_null_as_nan(2, "value")];
+static QUANTILE: [Field; 2] =
+    [singular_protobuf_field(1, "quantile", Kind::Double), double_field_with_null_as_nan(2, "value")];
 
 static EXEMPLAR: [Field; 6] = [
     singular_protobuf_field(2, "timeUnixNano", Kind::Fixed64),
@@ -171,8 +172,10 @@ static EXEMPLAR: [Field; 6] = [
     repeated_field(7, "filteredAttributes", Kind::Message(&KEY_VALUE)),
 ];
 
-static KEY_VALUE: [Field; 2] =
-    [singular_protobuf_field(1, "key", Kind::Text), singular_protobuf_field(2, "value", Kind::Message(&ANY_VALUE))];
+static KEY_VALUE: [Field; 2] = [
+    singular_protobuf_field(1, "key", Kind::Text),
+    singular_protobuf_field(2, "value", Kind::Message(&ANY_VALUE)),
+];
 
 static ANY_VALUE: [Field; 7] = [
     singular_protobuf_field(1, "stringValue", Kind::Text),

@@ -28,7 +28,8 @@ fn format_histogram(histogram: &Histogram) -> String {
         return "stale".into();
     }
     let format_side = |spans: &[model::histogram::Span], counts: &[f64]| {
-        let pairs = crate::buckets::iter_bucket_indexes_and_counts(spans, counts).filter(|(_, count)| *count != 0.0);
+        let pairs =
+            crate::buckets::iter_bucket_indexes_and_counts(spans, counts).filter(|(_, count)| *count != 0.0);
         pairs.map(|(index, count)| format!("{index}:{count}")).collect::<Vec<_>>().join(" ")
     };
     format!(
@@ -73,7 +74,12 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
 /// rejections.
 fn translate_otlp_json_to_series_lines(json: &str, settings: &Settings) -> Vec<String> {
     let results = [
-        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), settings),
+        translate_otlp_request(
+            json.as_bytes(),
+            OtlpEncoding::Json,
+            &otlp_translation_test_context(),
+            settings,
+        ),
         translate_otlp_request(
             &json::transcode_to_protobuf(json.as_bytes()).unwrap(),
             OtlpEncoding::Protobuf,
@@ -161,8 +167,13 @@ fn otlp_gauges_and_sums_are_translated_to_series() {
         ]
     );
 
-    let translated =
-        translate_otlp_request(json.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &settings).unwrap();
+    let translated = translate_otlp_request(
+        json.as_bytes(),
+        OtlpEncoding::Json,
+        &otlp_translation_test_context(),
+        &settings,
+    )
+    .unwrap();
     let metadata: Vec<String> = translated
         .batch
         .metadata
@@ -276,8 +287,12 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
     .join(",");
     let metrics = otlp_gauge_json(
         "m",
-        &[otlp_string_attribute_json("a.b", "1"), otlp_string_attribute_json("a/b", "2"), otlp_string_attribute_json("job", "own")]
-            .join(","),
+        &[
+            otlp_string_attribute_json("a.b", "1"),
+            otlp_string_attribute_json("a/b", "2"),
+            otlp_string_attribute_json("job", "own"),
+        ]
+        .join(","),
         400_000,
     );
     let json = otlp_request_json(&resource, &(metrics + "," + &otlp_gauge_json("n", "", 1_000_000)));
@@ -294,7 +309,8 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
         ]
     );
 
-    let first_line = |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).swap_remove(0);
+    let first_line =
+        |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).swap_remove(0);
     let last_line = |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).pop().unwrap();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     assert_eq!(
@@ -325,10 +341,17 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
     );
 
     // A resource with only identifying attributes, or with none of them, gets no `target_info`.
-    for resource in [otlp_string_attribute_json("service.name", "x"), otlp_string_attribute_json("host.name", "x"), String::new()]
-    {
+    for resource in [
+        otlp_string_attribute_json("service.name", "x"),
+        otlp_string_attribute_json("host.name", "x"),
+        String::new(),
+    ] {
         assert_eq!(
-            translate_otlp_json_to_series_lines(&otlp_request_json(&resource, &otlp_gauge_json("m", "", 1)), &base).len(),
+            translate_otlp_json_to_series_lines(
+                &otlp_request_json(&resource, &otlp_gauge_json("m", "", 1)),
+                &base
+            )
+            .len(),
             1,
             "{resource}"
         );
@@ -346,8 +369,10 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
 fn otlp_attribute_values_become_label_values() {
     let check = |value: &str, want: &str| {
         let attribute = format!(r#"{{"key":"v","value":{value}}}"#);
-        let got =
-            translate_otlp_json_to_series_lines(&otlp_request_json("", &otlp_gauge_json("m", &attribute, 1)), &Settings::default());
+        let got = translate_otlp_json_to_series_lines(
+            &otlp_request_json("", &otlp_gauge_json("m", &attribute, 1)),
+            &Settings::default(),
+        );
         assert_eq!(got, [format!("__name__=m,v={want} 1.5@1")], "{value}");
     };
 
@@ -364,7 +389,10 @@ fn otlp_attribute_values_become_label_values() {
 
     let empty = format!(r#"{{"key":"v","value":{}}}"#, "{}");
     assert_eq!(
-        translate_otlp_json_to_series_lines(&otlp_request_json("", &otlp_gauge_json("m", &empty, 1)), &Settings::default()),
+        translate_otlp_json_to_series_lines(
+            &otlp_request_json("", &otlp_gauge_json("m", &empty, 1)),
+            &Settings::default()
+        ),
         ["__name__=m 1.5@1"]
     );
 }
@@ -384,7 +412,8 @@ fn otlp_histograms_with_mismatched_bounds_and_counts_are_accepted() {
         let metric =
             format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#);
 
-        let lines = translate_otlp_json_to_series_lines(&otlp_request_json("", &metric), &Settings::default());
+        let lines =
+            translate_otlp_json_to_series_lines(&otlp_request_json("", &metric), &Settings::default());
         let buckets =
             lines.iter().filter_map(|line| line.strip_prefix("__name__=h_bucket,le=")?.strip_suffix("@0"));
         assert_eq!(buckets.map(|bucket| bucket.replace(' ', "=")).collect::<Vec<_>>().join(" "), classic);
@@ -405,7 +434,13 @@ fn otlp_delta_points_are_accumulated_stored_or_rejected_as_configured() {
     let body = otlp_request_json("", &[metrics, &otlp_gauge_json("m", "", 1)].join(","));
     let translated = |delta_mode| {
         let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
-        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &settings).unwrap()
+        translate_otlp_request(
+            body.as_bytes(),
+            OtlpEncoding::Json,
+            &otlp_translation_test_context(),
+            &settings,
+        )
+        .unwrap()
     };
     let kinds = |request: &TranslatedRequest| {
         request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
@@ -438,7 +473,11 @@ fn otlp_delta_points_are_accumulated_stored_or_rejected_as_configured() {
 #[test]
 fn invalid_otlp_data_points_are_rejected_and_counted() {
     let check = |metrics: &str, want: &[&str]| {
-        assert_eq!(translate_otlp_json_to_series_lines(&otlp_request_json("", metrics), &Settings::default()), want, "{metrics}");
+        assert_eq!(
+            translate_otlp_json_to_series_lines(&otlp_request_json("", metrics), &Settings::default()),
+            want,
+            "{metrics}"
+        );
     };
 
     check(
@@ -483,11 +522,16 @@ fn oversized_otlp_exemplar_keeps_its_trace_id_and_drops_its_attributes() {
             otlp_string_attribute_json("x", &"y".repeat(130))
         ),
     );
-    assert_eq!(translate_otlp_json_to_series_lines(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
+    assert_eq!(
+        translate_otlp_json_to_series_lines(&json, &Settings::default()),
+        ["__name__=s 1@0 #{trace_id=01} 1@0"]
+    );
 }
 
 fn otlp_translation_error_message(body: &[u8], encoding: OtlpEncoding) -> String {
-    translate_otlp_request(body, encoding, &otlp_translation_test_context(), &Settings::default()).unwrap_err().to_string()
+    translate_otlp_request(body, encoding, &otlp_translation_test_context(), &Settings::default())
+        .unwrap_err()
+        .to_string()
 }
 
 fn encode_bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -520,7 +564,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         OtlpEncoding::Protobuf,
     );
     assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
-    assert!(otlp_translation_error_message(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
+    assert!(
+        otlp_translation_error_message(&[0x0a, 0x7f], OtlpEncoding::Protobuf)
+            .contains("length beyond the end")
+    );
     assert!(otlp_translation_error_message(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
 
     // Lists nested 10,000 levels deep must not overflow the stack in either encoding.
@@ -533,7 +580,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
     assert!(otlp_translation_error_message(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
-    assert!(otlp_translation_error_message(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
+    assert!(
+        otlp_translation_error_message(json.as_bytes(), OtlpEncoding::Json)
+            .contains("recursion limit exceeded")
+    );
 
     let many_points = encode_bytes_field(
         1,
@@ -550,9 +600,14 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         ),
     );
     assert_eq!(
-        translate_otlp_request(&many_points, OtlpEncoding::Protobuf, &otlp_translation_test_context(), &Settings::default())
-            .unwrap()
-            .points,
+        translate_otlp_request(
+            &many_points,
+            OtlpEncoding::Protobuf,
+            &otlp_translation_test_context(),
+            &Settings::default()
+        )
+        .unwrap()
+        .points,
         100_001
     );
 
@@ -611,13 +666,17 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"histogram":{{"dataPoints":[{{"bucketCounts":[0{}]}}]}}}}]}}]}}]}}"#,
         ",0".repeat(1 << 20)
     );
-    assert!(otlp_translation_error_message(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
+    assert!(
+        otlp_translation_error_message(zeros.as_bytes(), OtlpEncoding::Json)
+            .starts_with("buckets of a data point: ")
+    );
 }
 
 #[test]
 fn otlp_responses_are_encoded_as_protobuf_and_json() {
     let text = |encoding, rejected, message| {
-        String::from_utf8_lossy(&response::encode_otlp_partial_success_response(encoding, rejected, message)).into_owned()
+        String::from_utf8_lossy(&response::encode_otlp_partial_success_response(encoding, rejected, message))
+            .into_owned()
     };
     assert_eq!(text(OtlpEncoding::Protobuf, 0, ""), "");
     assert_eq!(text(OtlpEncoding::Json, 0, ""), "{}");
@@ -630,8 +689,9 @@ fn otlp_responses_are_encoded_as_protobuf_and_json() {
         b"\x0a\x07\x08\x03\x12\x03why"
     );
 
-    let status =
-        |encoding| response::encode_otlp_error_response(encoding, response::StatusCode::InvalidArgument, "no");
+    let status = |encoding| {
+        response::encode_otlp_error_response(encoding, response::StatusCode::InvalidArgument, "no")
+    };
     assert_eq!(status(OtlpEncoding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(OtlpEncoding::Json), br#"{"code":3,"message":"no"}"#);
 }
@@ -645,9 +705,13 @@ fn otlp_data_point_without_a_value_is_never_stored_as_zero() {
         {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
     ]}]}]}"#;
 
-    let out =
-        translate_otlp_request(body.as_bytes(), OtlpEncoding::Json, &otlp_translation_test_context(), &Settings::default())
-            .unwrap();
+    let out = translate_otlp_request(
+        body.as_bytes(),
+        OtlpEncoding::Json,
+        &otlp_translation_test_context(),
+        &Settings::default(),
+    )
+    .unwrap();
     let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
     assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
     let skipped_counts: Vec<_> = out.skipped.iter().map(|(reason, (count, _))| (*reason, *count)).collect();

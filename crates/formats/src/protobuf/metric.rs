@@ -10,7 +10,8 @@ use model::text::truncate_for_message;
 use super::{Family, FamilyKind, HistogramOptions, ParsedExemplar, ParsedSample, Value};
 use crate::DecodeError;
 use crate::buckets::{
-    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans, iter_bucket_indexes_and_counts, reduce_histogram_resolution,
+    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans, iter_bucket_indexes_and_counts,
+    reduce_histogram_resolution,
 };
 use crate::float::format_bucket_boundary;
 use crate::series_text::push_series_text;
@@ -153,7 +154,8 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => {
-                let (name, text) = decode_label(read_nested_protobuf_message(&mut wire, kind, "exemplar label")?)?;
+                let (name, text) =
+                    decode_label(read_nested_protobuf_message(&mut wire, kind, "exemplar label")?)?;
                 length += name.len() + text.len();
                 crate::fail_if_over_decode_limit(
                     "bytes of an exemplar's labels",
@@ -177,14 +179,26 @@ impl<'a> Metric<'a> {
         let mut out = Self::default();
         while !wire.is_at_end() {
             match wire.read_tag()? {
-                (1, kind) => out.labels.push(decode_label(read_nested_protobuf_message(&mut wire, kind, "label")?)?),
-                (2 | 5, kind) => {
-                    out.simple.value = decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "gauge")?)?.value
+                (1, kind) => {
+                    out.labels.push(decode_label(read_nested_protobuf_message(&mut wire, kind, "label")?)?)
                 }
-                (3, kind) => out.simple = decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "counter")?)?,
-                (4, kind) => out.summary = decode_summary(read_nested_protobuf_message(&mut wire, kind, "summary")?)?,
+                (2 | 5, kind) => {
+                    out.simple.value =
+                        decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "gauge")?)?
+                            .value
+                }
+                (3, kind) => {
+                    out.simple =
+                        decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "counter")?)?
+                }
+                (4, kind) => {
+                    out.summary = decode_summary(read_nested_protobuf_message(&mut wire, kind, "summary")?)?
+                }
                 (6, kind) => out.timestamp = read_protobuf_varint_field(&mut wire, kind)? as i64,
-                (7, kind) => out.histogram = decode_histogram(read_nested_protobuf_message(&mut wire, kind, "histogram")?)?,
+                (7, kind) => {
+                    out.histogram =
+                        decode_histogram(read_nested_protobuf_message(&mut wire, kind, "histogram")?)?
+                }
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -206,7 +220,9 @@ impl<'a> Metric<'a> {
             SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
 
         match family.kind {
-            FamilyKind::Gauge | FamilyKind::Untyped => emitter.emit_float_sample("", None, simple.value, 0, None),
+            FamilyKind::Gauge | FamilyKind::Untyped => {
+                emitter.emit_float_sample("", None, simple.value, 0, None)
+            }
             FamilyKind::Counter => {
                 let exemplar = simple.exemplar.map(decode_exemplar).transpose()?.flatten();
                 emitter.emit_float_sample("", None, simple.value, simple.start, exemplar)

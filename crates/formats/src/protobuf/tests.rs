@@ -231,7 +231,10 @@ fn protobuf_parser_options_select_classic_native_or_custom_bucket_histograms() {
     let custom = "h int Unknown schema=-53 count=9 sum=4.5 zero=0/0 [] [0:2 1:4 2:3] [0.5, 1.0] start=1000 #{\"id\": \"x\"} 0.25 Some(3005)";
 
     let check = |native_too: bool, keep_classic: bool, convert: bool, want: &[&str]| {
-        let got = parse_protobuf_exposition_to_lines(&body, HistogramOptions { native: native_too, keep_classic, convert });
+        let got = parse_protobuf_exposition_to_lines(
+            &body,
+            HistogramOptions { native: native_too, keep_classic, convert },
+        );
         assert_eq!(got[0], "h histogram Help. s");
         assert_eq!(got[1..], *want, "{native_too} {keep_classic} {convert}");
     };
@@ -270,15 +273,21 @@ fn protobuf_float_and_gauge_histograms_are_parsed() {
     ]
     .concat();
     assert!(
-        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &zeros)]), NATIVE)[1]
-            .starts_with("g float Unknown schema=0 count=0")
+        parse_protobuf_exposition_to_lines(
+            &encode_metric_family("g", 4, &[encode_message_field(7, &zeros)]),
+            NATIVE
+        )[1]
+        .starts_with("g float Unknown schema=0 count=0")
     );
 
     // An empty span marks a native histogram without observations.
     let empty = [encode_zigzag_field(5, 3), encode_bucket_span_field(12, 0, 0)].concat();
     assert!(
-        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &empty)]), NATIVE)[1]
-            .starts_with("g int Unknown schema=3 count=0")
+        parse_protobuf_exposition_to_lines(
+            &encode_metric_family("g", 4, &[encode_message_field(7, &empty)]),
+            NATIVE
+        )[1]
+        .starts_with("g int Unknown schema=3 count=0")
     );
 
     // A histogram schema finer than 8 is reduced to 8.
@@ -292,8 +301,11 @@ fn protobuf_float_and_gauge_histograms_are_parsed() {
     ]
     .concat();
     assert!(
-        parse_protobuf_exposition_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &fine)]), NATIVE)[1]
-            .contains("schema=8 count=3 sum=0 zero=0/0 [] [1:3]")
+        parse_protobuf_exposition_to_lines(
+            &encode_metric_family("g", 4, &[encode_message_field(7, &fine)]),
+            NATIVE
+        )[1]
+        .contains("schema=8 count=3 sum=0 zero=0/0 [] [1:3]")
     );
 }
 

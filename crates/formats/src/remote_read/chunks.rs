@@ -177,7 +177,11 @@ fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>
     } else {
         write_float_histograms(&mut out, timestamps, &samples);
     }
-    build_chunk_from_encoded_bits(timestamps, if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram }, out)
+    build_chunk_from_encoded_bits(
+        timestamps,
+        if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram },
+        out,
+    )
 }
 
 fn write_bucket_layout(out: &mut BitWriter, histogram: &Histogram) {

@@ -21,7 +21,10 @@ pub fn encode_remote_read_request(range: TimeRange, matchers: &[Matcher]) -> Res
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn encode_streamed_remote_read_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+pub fn encode_streamed_remote_read_request(
+    range: TimeRange,
+    matchers: &[Matcher],
+) -> Result<Vec<u8>, DecodeError> {
     let mut writer = encode_remote_read_query(range, matchers);
     // The accepted response types in order of preference: STREAMED_XOR_CHUNKS (1), then SAMPLES
     // (0).

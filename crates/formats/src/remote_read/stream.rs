@@ -23,7 +23,7 @@ pub struct ChunkedSeries {
 }
 
 impl ChunkedSeries {
-    /// Decodes the samples in `range`. `limit` is passed to [`decode_chunk`]. Chunks may overlap.
+    /// Decodes the samples in `range`. `limit` is passed to [`decode_tsdb_chunk`]. Chunks may overlap.
     ///
     /// # Errors
     /// A chunk is corrupt or has an unknown encoding.

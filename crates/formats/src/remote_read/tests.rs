@@ -390,26 +390,39 @@ fn build_remote_read_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64])
 
 #[test]
 fn remote_read_requests_are_decoded_or_rejected_with_a_reason() {
-    let request =
-        decode_remote_read_request(&build_remote_read_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
+    let request = decode_remote_read_request(&build_remote_read_request(
+        &[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]],
+        &[7, 1, 0],
+    ))
+    .unwrap();
     assert_eq!(request.response, ResponseKind::Chunks);
     assert_eq!(request.queries.len(), 2);
     assert_eq!(request.queries[0].range, model::TimeRange::from_inclusive_bounds(1_000, 2_000));
     assert_eq!(request.queries[0].matchers[1].match_op(), MatchOp::NotRegex);
-    assert_eq!(decode_remote_read_request(&build_remote_read_request(&[], &[])).unwrap().response, ResponseKind::Samples);
+    assert_eq!(
+        decode_remote_read_request(&build_remote_read_request(&[], &[])).unwrap().response,
+        ResponseKind::Samples
+    );
 
     let decode_error = |body: &[u8]| decode_remote_read_request(body).unwrap_err().to_string();
     assert!(
         decode_error(&build_remote_read_request(&[], &[9]))
             .contains("does not support any of the requested response types: [9]")
     );
-    assert!(decode_error(&build_remote_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
-    assert!(decode_error(&build_remote_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
-    assert!(decode_error(&build_remote_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
+    assert!(
+        decode_error(&build_remote_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type")
+    );
+    assert!(
+        decode_error(&build_remote_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name")
+    );
+    assert!(
+        decode_error(&build_remote_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\"")
+    );
 
     let too_many_queries: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
     assert!(
-        decode_error(&build_remote_read_request(&too_many_queries, &[])).contains("101 is over the limit of 100")
+        decode_error(&build_remote_read_request(&too_many_queries, &[]))
+            .contains("101 is over the limit of 100")
     );
     let too_many_matchers = vec![(0, "a", "b"); 1_001];
     assert!(

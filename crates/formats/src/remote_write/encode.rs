@@ -56,7 +56,9 @@ pub fn encode_histogram(timestamp: i64, histogram: &Histogram) -> Vec<u8> {
 
 /// Decodes the output of [`encode_histogram`]. Returns `None` if it is corrupt.
 pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
-    super::histogram::decode_native_histogram_protobuf(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
+    super::histogram::decode_native_histogram_protobuf(WireReader::new(encoded, "histogram"))
+        .ok()
+        .map(|(histogram, ..)| histogram)
 }
 
 /// A series' labels, encoded in advance where the remote write version allows it.
@@ -327,9 +329,13 @@ mod tests {
                 decode_remote_write_v1(builder.take_encoded_request(), tenant).unwrap()
             }
             Version::V2 => {
-                let decoded =
-                    decode_remote_write_v2(&builder.take_encoded_request(), tenant, &RequestLimits::default(), false)
-                        .unwrap();
+                let decoded = decode_remote_write_v2(
+                    &builder.take_encoded_request(),
+                    tenant,
+                    &RequestLimits::default(),
+                    false,
+                )
+                .unwrap();
                 assert_eq!(
                     (&decoded.batch.starts[..], &decoded.batch.histogram_starts[..]),
                     (&[9, 9][..], &[6][..])

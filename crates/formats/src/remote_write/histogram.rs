@@ -12,7 +12,9 @@ use crate::{DecodeError, fail_if_over_decode_limit};
 const MAX_BUCKETS: usize = 65_536;
 
 /// Decodes a histogram, and returns it with its timestamp and start timestamp (0 if unknown).
-pub(crate) fn decode_native_histogram_protobuf(mut wire: WireReader<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
+pub(crate) fn decode_native_histogram_protobuf(
+    mut wire: WireReader<'_>,
+) -> Result<(Histogram, i64, i64), DecodeError> {
     let mut out = Histogram { integer: true, ..Histogram::default() };
     let mut timestamp = 0;
     let mut start = 0;

@@ -168,8 +168,9 @@ fn remote_write_v1_decodes_labels_interleaved_with_samples() {
         .with_message(1, protobuf_label_message("b", "2"))
         .with_message(1, protobuf_label_message("c", "3"))
         .with_message(2, protobuf_sample_message(2, 2.0));
-    let plain =
-        new_protobuf_message().with_message(1, protobuf_label_message("z", "9")).with_message(2, protobuf_sample_message(3, 3.0));
+    let plain = new_protobuf_message()
+        .with_message(1, protobuf_label_message("z", "9"))
+        .with_message(2, protobuf_sample_message(3, 3.0));
 
     let batch = decode_remote_write_v1_batch(
         new_protobuf_message().with_message(1, series.clone()).with_message(1, plain).with_message(1, series),
@@ -199,12 +200,19 @@ fn invalid_remote_write_labels_affect_only_their_series() {
         )
         .with_message(
             1,
-            new_protobuf_message().with_message(1, protobuf_label_message("", "x")).with_message(2, protobuf_sample_message(1, 1.0)),
+            new_protobuf_message()
+                .with_message(1, protobuf_label_message("", "x"))
+                .with_message(2, protobuf_sample_message(1, 1.0)),
         )
-        .with_message(1, new_protobuf_message().with_bytes(1, [0x0a, 9]).with_message(2, protobuf_sample_message(1, 1.0)))
         .with_message(
             1,
-            new_protobuf_message().with_message(1, protobuf_label_message("ok", "1")).with_message(2, protobuf_sample_message(1, 1.0)),
+            new_protobuf_message().with_bytes(1, [0x0a, 9]).with_message(2, protobuf_sample_message(1, 1.0)),
+        )
+        .with_message(
+            1,
+            new_protobuf_message()
+                .with_message(1, protobuf_label_message("ok", "1"))
+                .with_message(2, protobuf_sample_message(1, 1.0)),
         );
     assert_eq!(
         format_write_batch_series(&decode_remote_write_v1_batch(request).unwrap()),
@@ -247,7 +255,8 @@ fn remote_write_decodes_all_native_histogram_fields() {
         .with_varint(15, 78);
 
     let batch = decode_remote_write_v1_batch(
-        new_protobuf_message().with_message(1, new_protobuf_message().with_message(4, integer).with_message(4, float)),
+        new_protobuf_message()
+            .with_message(1, new_protobuf_message().with_message(4, integer).with_message(4, float)),
     )
     .unwrap();
     assert_eq!(format_write_batch_series(&batch), ["{} h10@77 h4@78"]);
@@ -259,25 +268,28 @@ fn remote_write_decodes_all_native_histogram_fields() {
 
 #[test]
 fn remote_write_v1_decodes_exemplars_and_skips_invalid_ones() {
-    let exemplar =
-        new_protobuf_message().with_message(1, protobuf_label_message("trace_id", "x")).with_double(2, 0.5).with_varint(3, 9);
-    let batch =
-        decode_remote_write_v1_batch(new_protobuf_message().with_message(
-            1,
-            new_protobuf_message().with_message(1, protobuf_label_message("a", "b")).with_message(3, exemplar),
-        ))
-        .unwrap();
+    let exemplar = new_protobuf_message()
+        .with_message(1, protobuf_label_message("trace_id", "x"))
+        .with_double(2, 0.5)
+        .with_varint(3, 9);
+    let batch = decode_remote_write_v1_batch(new_protobuf_message().with_message(
+        1,
+        new_protobuf_message().with_message(1, protobuf_label_message("a", "b")).with_message(3, exemplar),
+    ))
+    .unwrap();
     assert_eq!(format_write_batch_series(&batch), [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]);
 
-    let duplicate_name =
-        new_protobuf_message().with_message(1, protobuf_label_message("a", "x")).with_message(1, protobuf_label_message("a", "y"));
+    let duplicate_name = new_protobuf_message()
+        .with_message(1, protobuf_label_message("a", "x"))
+        .with_message(1, protobuf_label_message("a", "y"));
     let long = new_protobuf_message().with_message(1, protobuf_label_message("a", &"x".repeat(5_000)));
     let series = new_protobuf_message()
         .with_message(2, protobuf_sample_message(1, 1.0))
         .with_message(3, duplicate_name)
         .with_message(3, long);
     let body = new_protobuf_message().with_message(1, series).0;
-    let decoded = decode_remote_write_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
+    let decoded =
+        decode_remote_write_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
     assert_eq!(
         format_write_batch_series(&decoded.batch),
         ["{} 1.0@1"],
@@ -299,16 +311,26 @@ fn remote_write_decode_errors_report_field_and_offset() {
         new_protobuf_message().with_varint(1, 1),
         "protobuf: wrong wire type for the field in write request at offset 1",
     );
-    check(remote_write_v2_request_with_symbols(&["", "a"]), "protobuf: field of a 2.0 request in write request at offset 1");
-    let error = decode_remote_write_v2_batch(new_protobuf_message().with_message(1, new_protobuf_message())).unwrap_err();
+    check(
+        remote_write_v2_request_with_symbols(&["", "a"]),
+        "protobuf: field of a 2.0 request in write request at offset 1",
+    );
+    let error = decode_remote_write_v2_batch(new_protobuf_message().with_message(1, new_protobuf_message()))
+        .unwrap_err();
     assert_eq!(error.to_string(), "protobuf: field of a 1.0 request in request at offset 1");
     check(Message(vec![0x0a, 9]), "protobuf: length beyond the end in write request at offset 2");
     check(
-        new_protobuf_message().with_message(1, new_protobuf_message().with_message(2, new_protobuf_message().with_varint(1, 5))),
+        new_protobuf_message().with_message(
+            1,
+            new_protobuf_message().with_message(2, new_protobuf_message().with_varint(1, 5)),
+        ),
         "protobuf: wrong wire type for the field in timeseries.samples at offset 5",
     );
     check(
-        new_protobuf_message().with_message(1, new_protobuf_message().with_message(4, new_protobuf_message().with_double(4, 1.0))),
+        new_protobuf_message().with_message(
+            1,
+            new_protobuf_message().with_message(4, new_protobuf_message().with_double(4, 1.0)),
+        ),
         "protobuf: wrong wire type for the field in timeseries.histograms at offset 5",
     );
 }
@@ -317,21 +339,26 @@ fn remote_write_decode_errors_report_field_and_offset() {
 fn invalid_utf8_in_remote_write_affects_only_the_series_or_metadata_that_use_it() {
     let bad = new_protobuf_message().with_message(
         1,
-        new_protobuf_message().with_message(1, protobuf_label_message("a", "1")).with_message(2, protobuf_sample_message(1, 1.0)),
+        new_protobuf_message()
+            .with_message(1, protobuf_label_message("a", "1"))
+            .with_message(2, protobuf_sample_message(1, 1.0)),
     );
-    let batch =
-        decode_remote_write_v1_batch(bad.with_message(3, new_protobuf_message().with_bytes(2, "x").with_bytes(4, [b'h', 0xff])))
-            .unwrap();
+    let batch = decode_remote_write_v1_batch(
+        bad.with_message(3, new_protobuf_message().with_bytes(2, "x").with_bytes(4, [b'h', 0xff])),
+    )
+    .unwrap();
     assert_eq!((format_write_batch_series(&batch).len(), &*batch.metadata[0].help), (1, "h\u{fffd}"));
 
-    let series =
-        |refs: &[u64]| new_protobuf_message().with_packed_varints(1, refs).with_message(2, protobuf_sample_message(1, 1.0));
+    let series = |refs: &[u64]| {
+        new_protobuf_message().with_packed_varints(1, refs).with_message(2, protobuf_sample_message(1, 1.0))
+    };
     let table = remote_write_v2_request_with_symbols(&["", "__name__", "good"]).with_bytes(4, [0xff]);
     let request = table
         .with_message(5, series(&[1, 3]))
         .with_message(5, series(&[1, 2]))
         .with_message(5, series(&[3, 2]));
-    let decoded = decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), false).unwrap();
+    let decoded =
+        decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), false).unwrap();
     assert_eq!(format_write_batch_series(&decoded.batch), [r#"{"__name__": "good"} 1.0@1"#]);
     assert_eq!(decoded.skipped.samples, 2);
     assert_eq!(decoded.skipped.messages[0], "series 0 of the request: label that is not UTF-8");
@@ -344,9 +371,15 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
     let limits = RequestLimits::default();
     let exemplar = || new_protobuf_message().with_varint(3, 1);
     let entry = new_protobuf_message()
-        .with_message(1, new_protobuf_message().with_message(2, protobuf_sample_message(1, 1.0)).with_message(3, exemplar()))
+        .with_message(
+            1,
+            new_protobuf_message()
+                .with_message(2, protobuf_sample_message(1, 1.0))
+                .with_message(3, exemplar()),
+        )
         .with_message(3, new_protobuf_message().with_bytes(2, "m"));
-    let batch = decode_remote_write_v1_with_limits(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
+    let batch =
+        decode_remote_write_v1_with_limits(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
     assert_eq!(
         [batch.series.len(), batch.samples.len(), batch.exemplars.len(), batch.metadata.len()],
         [150_000; 4]
@@ -372,20 +405,30 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
     let small = RequestLimits { max_bytes: 2_500 };
     let too_large = DecodeError::Expansion { limit: 20_000 };
     let series_with_many = |field| {
-        new_protobuf_message()
-            .with_message(1, Message(repeated(new_protobuf_message().with_message(field, new_protobuf_message()), 1_000)))
+        new_protobuf_message().with_message(
+            1,
+            Message(repeated(new_protobuf_message().with_message(field, new_protobuf_message()), 1_000)),
+        )
     };
-    let series =
-        Message(repeated(new_protobuf_message().with_message(1, new_protobuf_message().with_message(1, new_protobuf_message())), 500));
+    let series = Message(repeated(
+        new_protobuf_message()
+            .with_message(1, new_protobuf_message().with_message(1, new_protobuf_message())),
+        500,
+    ));
     let metadata = Message(repeated(new_protobuf_message().with_message(3, new_protobuf_message()), 1_000));
     for body in [series_with_many(2), series_with_many(3), series_with_many(4), series, metadata] {
         assert_eq!(decode_remote_write_v1_with_limits(body.0, tenant(), &small).unwrap_err(), too_large);
     }
 
     let long = remote_write_v2_request_with_symbols(&["", "name", &"v".repeat(1_000)]).0;
-    let fan_out =
-        [long, repeated(new_protobuf_message().with_message(5, new_protobuf_message().with_packed_varints(1, &[1, 2])), 20)]
-            .concat();
+    let fan_out = [
+        long,
+        repeated(
+            new_protobuf_message().with_message(5, new_protobuf_message().with_packed_varints(1, &[1, 2])),
+            20,
+        ),
+    ]
+    .concat();
     for body in [
         fan_out,
         repeated(remote_write_v2_request_with_symbols(&[""]), 1_000),
@@ -401,29 +444,33 @@ fn remote_write_v2_request_with_symbols(symbols: &[&str]) -> Message {
 
 #[test]
 fn remote_write_v2_resolves_symbol_references() {
-    let request =
-        remote_write_v2_request_with_symbols(&["", "__name__", "h_bucket", "job", "a", "Help.", "seconds", "le", "1"])
+    let request = remote_write_v2_request_with_symbols(&[
+        "", "__name__", "h_bucket", "job", "a", "Help.", "seconds", "le", "1",
+    ])
+    .with_message(
+        5,
+        new_protobuf_message()
+            .with_packed_varints(1, &[3, 4, 1, 2])
             .with_message(
-                5,
-                new_protobuf_message()
-                    .with_packed_varints(1, &[3, 4, 1, 2])
-                    .with_message(2, protobuf_sample_message(1_700_000_000_000, 2.0).with_varint(3, 1_600_000_000_000))
-                    .with_message(2, protobuf_sample_message(-1, 3.0))
-                    .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+                2,
+                protobuf_sample_message(1_700_000_000_000, 2.0).with_varint(3, 1_600_000_000_000),
             )
+            .with_message(2, protobuf_sample_message(-1, 3.0))
+            .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+    )
+    .with_message(
+        5,
+        new_protobuf_message()
+            .with_varint(1, 1)
+            .with_varint(1, 2)
+            .with_packed_varints(1, &[7, 8])
+            .with_message(3, new_protobuf_message().with_varint(1, 4).with_varint(15, 5).with_varint(17, 1))
             .with_message(
-                5,
-                new_protobuf_message()
-                    .with_varint(1, 1)
-                    .with_varint(1, 2)
-                    .with_packed_varints(1, &[7, 8])
-                    .with_message(3, new_protobuf_message().with_varint(1, 4).with_varint(15, 5).with_varint(17, 1))
-                    .with_message(
-                        4,
-                        new_protobuf_message().with_packed_varints(1, &[3, 4]).with_double(2, 0.5).with_varint(3, 6),
-                    )
-                    .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
-            );
+                4,
+                new_protobuf_message().with_packed_varints(1, &[3, 4]).with_double(2, 0.5).with_varint(3, 6),
+            )
+            .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+    );
 
     let batch = decode_remote_write_v2_batch(request).unwrap();
     assert_eq!(
@@ -445,11 +492,13 @@ fn remote_write_v2_adds_type_and_unit_labels() {
             .with_message(2, protobuf_sample_message(1, 1.0))
             .with_message(5, metadata)
     };
-    let request = remote_write_v2_request_with_symbols(&["", "__name__", "h_bucket", "__type__", "own", "seconds"])
-        .with_message(5, series(new_protobuf_message().with_varint(1, 3).with_varint(4, 5)))
-        .with_message(5, series(new_protobuf_message().with_varint(4, 5)))
-        .with_message(5, series(new_protobuf_message()));
-    let decoded = decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), true).unwrap();
+    let request =
+        remote_write_v2_request_with_symbols(&["", "__name__", "h_bucket", "__type__", "own", "seconds"])
+            .with_message(5, series(new_protobuf_message().with_varint(1, 3).with_varint(4, 5)))
+            .with_message(5, series(new_protobuf_message().with_varint(4, 5)))
+            .with_message(5, series(new_protobuf_message()));
+    let decoded =
+        decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), true).unwrap();
     assert_eq!(
         format_write_batch_series(&decoded.batch),
         [
@@ -465,7 +514,9 @@ fn remote_write_v2_adds_type_and_unit_labels() {
 fn remote_write_v2_accepts_symbols_after_the_series_and_missing_start_timestamps() {
     let series = new_protobuf_message().with_message(
         5,
-        new_protobuf_message().with_packed_varints(1, &[1, 2]).with_message(2, protobuf_sample_message(1, 1.0)),
+        new_protobuf_message()
+            .with_packed_varints(1, &[1, 2])
+            .with_message(2, protobuf_sample_message(1, 1.0)),
     );
     let request = Message([series.0, remote_write_v2_request_with_symbols(&["", "a", "b"]).0].concat());
     let batch = decode_remote_write_v2_batch(request).unwrap();
@@ -476,10 +527,15 @@ fn remote_write_v2_accepts_symbols_after_the_series_and_missing_start_timestamps
 #[test]
 fn remote_write_v2_skips_series_and_exemplars_with_invalid_symbol_references() {
     let base = || remote_write_v2_request_with_symbols(&["", "a", "b"]);
-    let good = || new_protobuf_message().with_packed_varints(1, &[1, 2]).with_message(2, protobuf_sample_message(1, 1.0));
+    let good = || {
+        new_protobuf_message()
+            .with_packed_varints(1, &[1, 2])
+            .with_message(2, protobuf_sample_message(1, 1.0))
+    };
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
         let request = base().with_message(5, good()).with_message(5, series).with_message(5, good());
-        let DecodedRequest { batch, skipped, .. } = decode_remote_write_v2_with_default_limits(&request.0).unwrap();
+        let DecodedRequest { batch, skipped, .. } =
+            decode_remote_write_v2_with_default_limits(&request.0).unwrap();
         let kept = if samples > 0 { 2 } else { 3 };
         assert_eq!(batch.series.len(), kept, "{problem}");
         assert_eq!((batch.samples.len(), batch.exemplars.len()), (kept, 0), "{problem}");
@@ -515,7 +571,9 @@ fn remote_write_v2_skips_series_and_exemplars_with_invalid_symbol_references() {
     assert_eq!(error.to_string(), "protobuf: first symbol that is not empty in request at offset 3");
     let repeated = base().with_message(
         5,
-        new_protobuf_message().with_packed_varints(1, &[1, 2, 1, 2]).with_message(2, protobuf_sample_message(1, 1.0)),
+        new_protobuf_message()
+            .with_packed_varints(1, &[1, 2, 1, 2])
+            .with_message(2, protobuf_sample_message(1, 1.0)),
     );
     assert_eq!(
         format_write_batch_series(&decode_remote_write_v2_batch(repeated).unwrap()),
@@ -529,7 +587,8 @@ fn remote_write_v2_uses_created_timestamp_as_default_start_timestamp() {
         .with_packed_varints(1, &[1, 2])
         .with_message(2, protobuf_sample_message(9, 1.0))
         .with_message(2, protobuf_sample_message(10, 1.0).with_varint(3, 7));
-    let request = remote_write_v2_request_with_symbols(&["", "a", "b"]).with_message(5, series.with_varint(6, 5));
+    let request =
+        remote_write_v2_request_with_symbols(&["", "a", "b"]).with_message(5, series.with_varint(6, 5));
     assert_eq!(
         format_write_batch_series(&decode_remote_write_v2_batch(request).unwrap()),
         [r#"{"a": "b"} 1.0@9(from 5) 1.0@10(from 7)"#]
@@ -539,7 +598,8 @@ fn remote_write_v2_uses_created_timestamp_as_default_start_timestamp() {
 #[test]
 fn histogram_bucket_limit_is_enforced_while_decoding() {
     let check = |histogram: Message, expected: &str| {
-        let body = new_protobuf_message().with_message(1, new_protobuf_message().with_message(4, histogram)).0;
+        let body =
+            new_protobuf_message().with_message(1, new_protobuf_message().with_message(4, histogram)).0;
         assert_eq!(decode_remote_write_v1(body, TenantId::anonymous()).unwrap_err().to_string(), expected);
     };
 
@@ -551,11 +611,16 @@ fn histogram_bucket_limit_is_enforced_while_decoding() {
     check(bounds, "custom bucket boundaries of a histogram: 70000 is over the limit of 65536");
 
     let large_histogram = new_protobuf_message().with_packed_varints(12, &vec![2; 60_000]);
-    let many = (0..40).fold(new_protobuf_message(), |series, _| series.with_message(4, large_histogram.clone()));
+    let many =
+        (0..40).fold(new_protobuf_message(), |series, _| series.with_message(4, large_histogram.clone()));
     let body = new_protobuf_message().with_message(1, many).0;
     assert_eq!(decode_remote_write_v1(body.clone(), TenantId::anonymous()).unwrap().histograms.len(), 40);
-    let error =
-        decode_remote_write_v1_with_limits(body, TenantId::anonymous(), &RequestLimits { max_bytes: 1 << 20 }).err();
+    let error = decode_remote_write_v1_with_limits(
+        body,
+        TenantId::anonymous(),
+        &RequestLimits { max_bytes: 1 << 20 },
+    )
+    .err();
     assert_eq!(error, Some(DecodeError::Expansion { limit: 8 << 20 }));
 }
 

@@ -181,8 +181,9 @@ impl Decoder {
                     }
                 },
                 (4, Kind::Bytes) => {
-                    let (histogram, timestamp, _) =
-                        histogram::decode_native_histogram_protobuf(wire.read_message("timeseries.histograms")?)?;
+                    let (histogram, timestamp, _) = histogram::decode_native_histogram_protobuf(
+                        wire.read_message("timeseries.histograms")?,
+                    )?;
                     self.size.add_histogram(&histogram)?;
                     batch.histograms.push((timestamp, Arc::new(histogram)));
                 }

@@ -137,8 +137,9 @@ impl Decoder {
                     self.has_starts |= start != 0;
                 }
                 (3, Kind::Bytes) => {
-                    let (histogram, timestamp, start) =
-                        histogram::decode_native_histogram_protobuf(wire.read_message("timeseries.histograms")?)?;
+                    let (histogram, timestamp, start) = histogram::decode_native_histogram_protobuf(
+                        wire.read_message("timeseries.histograms")?,
+                    )?;
                     self.size.add_histogram(&histogram)?;
                     self.batch.histograms.push((timestamp, Arc::new(histogram)));
                     self.batch.histogram_starts.push(start);

@@ -56,7 +56,9 @@ fn decode_and_add_label(
     into: &mut LabelsBuilder,
 ) -> Result<(), LabelError> {
     match part {
-        ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape_exposition_text(decode_utf8(name)?, true)),
+        ListPart::MetricName(name) => {
+            into.push(METRIC_NAME, &unescape_exposition_text(decode_utf8(name)?, true))
+        }
         ListPart::Pair(name, value) => {
             let name = unescape_exposition_text(decode_utf8(name)?, true);
             let value = unescape_exposition_text(decode_utf8(value)?, true);

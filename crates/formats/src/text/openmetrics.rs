@@ -110,7 +110,8 @@ fn parse_exemplar<'a>(cursor: &mut Cursor<'a>) -> Result<ExemplarEntry<'a>, Deco
     cursor.parse_label_list(ListKind::Exemplar, true, |_| {})?;
     let labels = cursor.decode_utf8(start, &cursor.buf[start..cursor.position])?;
     let value = parse_float_after_space(cursor, "expected value after exemplar labels")?;
-    let timestamp = if cursor.peek() == Some(b' ') { Some(parse_openmetrics_timestamp(cursor)?) } else { None };
+    let timestamp =
+        if cursor.peek() == Some(b' ') { Some(parse_openmetrics_timestamp(cursor)?) } else { None };
     Ok(ExemplarEntry { labels, value, timestamp })
 }
 

@@ -73,7 +73,10 @@ mod tests {
 
     /// Parses `body` and returns its entries without values, the values, and the end offsets of the
     /// sample lines.
-    fn parse_exposition_with_values_separated(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
+    fn parse_exposition_with_values_separated(
+        body: &[u8],
+        format: TextFormat,
+    ) -> Option<(String, Vec<u64>, Vec<u32>)> {
         let mut parser = Parser::new(body, format);
         let mut texts = String::new();
         let mut values = Vec::new();

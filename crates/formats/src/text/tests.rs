@@ -52,7 +52,12 @@ fn format_exposition_entry(entry: &Entry<'_>) -> String {
 #[track_caller]
 fn assert_exposition_parses_to(format: TextFormat, body: impl AsRef<[u8]>, expected: &[&str]) {
     let body = body.as_ref();
-    assert_eq!(parse_exposition_to_debug_lines(format, body), expected.join("\n"), "{}", String::from_utf8_lossy(body));
+    assert_eq!(
+        parse_exposition_to_debug_lines(format, body),
+        expected.join("\n"),
+        "{}",
+        String::from_utf8_lossy(body)
+    );
 }
 
 #[track_caller]
@@ -163,7 +168,10 @@ fn prometheus_text_parser_rejects_invalid_input() {
         &["line 1: invalid UTF-8 label value, got \"\\\"\u{fffd}\\\"} 1\""],
     );
     assert_prometheus_text_parses_to(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
-    assert_prometheus_text_parses_to(r#"{"a",b\nc="d"} 1"#, &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#]);
+    assert_prometheus_text_parses_to(
+        r#"{"a",b\nc="d"} 1"#,
+        &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#],
+    );
     assert_prometheus_text_parses_to("a true\n", &["line 1: invalid number, got \"true\""]);
     assert_prometheus_text_parses_to("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
     assert_prometheus_text_parses_to("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
@@ -171,14 +179,20 @@ fn prometheus_text_parser_rejects_invalid_input() {
 
     assert_prometheus_text_parses_to("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
     assert_prometheus_text_parses_to("foo 0x1p-3\n", &["line 1: invalid number, got \"0x1p-3\""]);
-    assert_prometheus_text_parses_to("foo 0 1_2\n", &["line 1: expected next entry after timestamp, got \"_2\""]);
+    assert_prometheus_text_parses_to(
+        "foo 0 1_2\n",
+        &["line 1: expected next entry after timestamp, got \"_2\""],
+    );
     assert_prometheus_text_parses_to("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
     assert_prometheus_text_parses_to(
         "foo 0 99999999999999999999\n",
         &["line 1: timestamp out of range, got \"99999999999999999999\""],
     );
 
-    assert_prometheus_text_parses_to(r#"{a="ok"} 1"#, &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#]);
+    assert_prometheus_text_parses_to(
+        r#"{a="ok"} 1"#,
+        &[r#"line 1: metric name not set, got "{a=\"ok\"} 1""#],
+    );
     assert_prometheus_text_parses_to("{} 1", &["line 1: metric name not set, got \"{} 1\""]);
     assert_prometheus_text_parses_to(
         r#"{"a","b"} 1"#,
@@ -186,9 +200,18 @@ fn prometheus_text_parser_rejects_invalid_input() {
     );
     assert_prometheus_text_parses_to(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
 
-    assert_prometheus_text_parses_to("# TYPE #\n#EOF\n", &["line 1: expected metric name after TYPE, got \"#\""]);
-    assert_prometheus_text_parses_to("# HELP #\n#EOF\n", &["line 1: expected metric name after HELP, got \"#\""]);
-    assert_prometheus_text_parses_to("# TYPE a  counter\n", &["line 1: invalid metric type, got \" counter\""]);
+    assert_prometheus_text_parses_to(
+        "# TYPE #\n#EOF\n",
+        &["line 1: expected metric name after TYPE, got \"#\""],
+    );
+    assert_prometheus_text_parses_to(
+        "# HELP #\n#EOF\n",
+        &["line 1: expected metric name after HELP, got \"#\""],
+    );
+    assert_prometheus_text_parses_to(
+        "# TYPE a  counter\n",
+        &["line 1: invalid metric type, got \" counter\""],
+    );
     assert_prometheus_text_parses_to("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
     assert_prometheus_text_parses_to(
         b"# HELP a \xff\n",
@@ -199,9 +222,18 @@ fn prometheus_text_parser_rejects_invalid_input() {
         "a{b=\0\"s\"} 1\n",
         &["line 1: expected label value, got \"\\0\\\"s\\\"} 1\""],
     );
-    assert_prometheus_text_parses_to("a{b\0=\"s\"} 1\n", &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""]);
-    assert_prometheus_text_parses_to("a\0{b=\"d\"} 1", &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""]);
-    assert_prometheus_text_parses_to("a 0 1\0", &["line 1: expected next entry after timestamp, got \"\\0\""]);
+    assert_prometheus_text_parses_to(
+        "a{b\0=\"s\"} 1\n",
+        &["line 1: expected equal, got \"\\0=\\\"s\\\"} 1\""],
+    );
+    assert_prometheus_text_parses_to(
+        "a\0{b=\"d\"} 1",
+        &["line 1: invalid number, got \"\\0{b=\\\"d\\\"} 1\""],
+    );
+    assert_prometheus_text_parses_to(
+        "a 0 1\0",
+        &["line 1: expected next entry after timestamp, got \"\\0\""],
+    );
 
     assert_prometheus_text_parses_to("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
     assert_prometheus_text_parses_to("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);

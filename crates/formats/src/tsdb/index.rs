@@ -98,7 +98,8 @@ impl<F: ReadAt> Index<F> {
 
     /// Reads the series with an `id` that [`Index::next_series`] has returned.
     pub fn read_series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
-        read_tsdb_index_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
+        read_tsdb_index_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into)
+            .map(drop)
     }
 
     /// Resolves the labels of a series of this index.
@@ -139,7 +140,10 @@ fn read_tsdb_index_series_entry(
     Ok(body + length + 4)
 }
 
-fn parse_tsdb_index_series_entry(mut fields: RecordReader<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
+fn parse_tsdb_index_series_entry(
+    mut fields: RecordReader<'_>,
+    into: &mut SeriesEntry,
+) -> Result<(), Problem> {
     into.symbols.clear();
     into.chunks.clear();
     for _ in 0..fields.read_uvarint()? {

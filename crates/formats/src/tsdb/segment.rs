@@ -27,7 +27,7 @@ impl<F: ReadAt> Segment<F> {
         }
     }
 
-    /// Verifies the checksum of the chunk at `offset` and decodes it with [`decode_chunk`].
+    /// Verifies the checksum of the chunk at `offset` and decodes it with [`decode_tsdb_chunk`].
     pub fn read_chunk(
         &mut self,
         offset: u32,

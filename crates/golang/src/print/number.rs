@@ -1,6 +1,6 @@
 //! Formats integers and floats for the verbs of `fmt`.
 
-use model::number::{format_float_with_fixed_decimals, format_float_in_go_g_format};
+use model::number::{format_float_in_go_g_format, format_float_with_fixed_decimals};
 use model::regex::is_printable;
 
 use super::Verb;
@@ -30,7 +30,10 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
 
     let (digits, prefix) = match verb.letter {
         'c' => return verb.append_padded_to_width(out, &character()),
-        'q' => return verb.append_padded_to_width(out, &quote_go_string_with_delimiter(&character(), '\'', verb.plus)),
+        'q' => {
+            return verb
+                .append_padded_to_width(out, &quote_go_string_with_delimiter(&character(), '\'', verb.plus));
+        }
         'U' => {
             let digits = format!("{number:04X}");
             let shown = as_char.filter(|c| verb.sharp && is_printable(*c)).map(|c| format!(" '{c}'"));

@@ -46,8 +46,12 @@ pub(super) fn call_template_builtin_function(name: &str, arguments: &[Value]) ->
         ("ne", [first, second]) => {
             bool(evaluate_template_eq_function(first, std::slice::from_ref(second)).map(|result| !result))
         }
-        ("lt", [first, second]) => bool(compare_template_values(first, second).map(|o| o == Some(Ordering::Less))),
-        ("ge", [first, second]) => bool(compare_template_values(first, second).map(|o| o != Some(Ordering::Less))),
+        ("lt", [first, second]) => {
+            bool(compare_template_values(first, second).map(|o| o == Some(Ordering::Less)))
+        }
+        ("ge", [first, second]) => {
+            bool(compare_template_values(first, second).map(|o| o != Some(Ordering::Less)))
+        }
         ("le", [first, second]) => bool(compare_template_values(first, second).map(is_less_or_equal)),
         ("gt", [first, second]) => bool(compare_template_values(first, second).map(|o| !is_less_or_equal(o))),
         ("index", [item, indexes @ ..]) => builtin_index(item, indexes),
@@ -121,10 +125,17 @@ fn are_template_values_equal(first: &Value, second: &Value) -> Result<bool, Stri
         }
         (Struct(a), Struct(b)) if b.fields.iter().all(|field| is_comparable(&field.value)) => {
             a.kind == b.kind
-                && a.fields.iter().zip(&b.fields).all(|(a, b)| are_template_values_equal(&a.value, &b.value) == Ok(true))
+                && a.fields
+                    .iter()
+                    .zip(&b.fields)
+                    .all(|(a, b)| are_template_values_equal(&a.value, &b.value) == Ok(true))
         }
         (List(_), List(_)) | (Map(_), Map(_)) | (Struct(_), Struct(_)) => {
-            return Err(format!("non-comparable type {}: {}", format_with_go_string_verb(second), second.type_name()));
+            return Err(format!(
+                "non-comparable type {}: {}",
+                format_with_go_string_verb(second),
+                second.type_name()
+            ));
         }
         _ => {
             let a = first.type_name();
@@ -192,9 +203,11 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
                 )
             }
             Value::Map(map) => match index {
-                Value::Text(key) => {
-                    map.entries.get(&**key).cloned().unwrap_or_else(|| zero_value_for_missing_map_key(map.kind))
-                }
+                Value::Text(key) => map
+                    .entries
+                    .get(&**key)
+                    .cloned()
+                    .unwrap_or_else(|| zero_value_for_missing_map_key(map.kind)),
                 Value::Nil => return Err("value is nil; should be of type string".into()),
                 other => return Err(format!("value has type {}; should be string", other.type_name())),
             },

@@ -223,7 +223,8 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         let custom_signature = self.functions.function_signature(name);
         let Some(signature) = custom_signature.or_else(|| builtins::builtin_signature(name)) else {
-            return frame.error_at_current_node(format!("{} is not a defined function", quote_go_string(name)));
+            return frame
+                .error_at_current_node(format!("{} is not a defined function", quote_go_string(name)));
         };
         if custom_signature.is_none() && matches!(name, "and" | "or") {
             return self.eval_and_or(frame, dot, name == "or", arguments, piped);
@@ -243,7 +244,9 @@ impl<'a> Exec<'a> {
             &values,
             &|values| match custom_signature {
                 Some(_) => functions.call_function(name, values, budget),
-                None if name == "call" => Err(builtins::template_call_of_non_function_error(arguments.first(), &values[0])),
+                None if name == "call" => {
+                    Err(builtins::template_call_of_non_function_error(arguments.first(), &values[0]))
+                }
                 None => builtins::call_template_builtin_function(name, values),
             },
         )

@@ -139,7 +139,8 @@ impl<'a> Exec<'a> {
             Node::Template { offset, name, pipe } => {
                 frame.current_node = ErrorNode::Template { offset: *offset, name, pipe: pipe.as_ref() };
                 let Some(tree) = self.library.find_template(name) else {
-                    return frame.error_at_current_node(format!("template {} not defined", quote_go_string(name)));
+                    return frame
+                        .error_at_current_node(format!("template {} not defined", quote_go_string(name)));
                 };
                 self.enter_nesting_level(frame)?;
                 let data =

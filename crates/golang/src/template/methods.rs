@@ -64,7 +64,9 @@ fn marshal_rfc3339(value: &Value, method: &str) -> Result<String, String> {
 type MethodTable = &'static [(&'static str, &'static [Param], Method)];
 
 static TIME_METHODS: MethodTable = &[
-    ("Format", &[Param::Text], |t, args| Ok(template_value_as_time(t).format(args[0].as_text().unwrap_or_default()).into())),
+    ("Format", &[Param::Text], |t, args| {
+        Ok(template_value_as_time(t).format(args[0].as_text().unwrap_or_default()).into())
+    }),
     ("GoString", &[], |t, _| Ok(template_value_as_time(t).to_go_syntax().into())),
     ("UTC", &[], |t, _| Ok(Value::Time(template_value_as_time(t).in_location(Location::UTC)))),
     ("Local", &[], |t, _| Ok(Value::Time(template_value_as_time(t).in_location(Location::local())))),
@@ -73,38 +75,68 @@ static TIME_METHODS: MethodTable = &[
         _ => Err("time: missing Location in call to Time.In".into()),
     }),
     ("Location", &[], |t, _| Ok(Value::Location(template_value_as_time(t).location.clone()))),
-    ("IsDST", &[], |t, _| Ok(Value::Bool(template_value_as_time(t).location.is_dst(template_value_as_time(t).seconds)))),
+    ("IsDST", &[], |t, _| {
+        Ok(Value::Bool(template_value_as_time(t).location.is_dst(template_value_as_time(t).seconds)))
+    }),
     ("Unix", &[], |t, _| Ok(new_int64_template_value(template_value_as_time(t).seconds))),
     // `UnixMilli`, `UnixMicro` and `UnixNano` wrap on overflow, as in Go.
-    ("UnixMilli", &[], |t, _| Ok(new_int64_template_value(template_value_as_time(t).unix_nanos().div_euclid(1_000_000) as i64))),
-    ("UnixMicro", &[], |t, _| Ok(new_int64_template_value(template_value_as_time(t).unix_nanos().div_euclid(1_000) as i64))),
+    ("UnixMilli", &[], |t, _| {
+        Ok(new_int64_template_value(template_value_as_time(t).unix_nanos().div_euclid(1_000_000) as i64))
+    }),
+    ("UnixMicro", &[], |t, _| {
+        Ok(new_int64_template_value(template_value_as_time(t).unix_nanos().div_euclid(1_000) as i64))
+    }),
     ("UnixNano", &[], |t, _| Ok(new_int64_template_value(template_value_as_time(t).unix_nanos() as i64))),
     ("Year", &[], |t, _| Ok(Value::Int(template_value_as_time(t).to_civil().year))),
     ("Month", &[], |t, _| Ok(Value::Named(MONTH, i64::from(template_value_as_time(t).to_civil().month)))),
     ("Day", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).to_civil().day)))),
     ("YearDay", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).to_civil().day_of_year)))),
-    ("Weekday", &[], |t, _| Ok(Value::Named(WEEKDAY, i64::from(template_value_as_time(t).to_civil().weekday)))),
+    ("Weekday", &[], |t, _| {
+        Ok(Value::Named(WEEKDAY, i64::from(template_value_as_time(t).to_civil().weekday)))
+    }),
     ("Hour", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).to_civil().hour)))),
     ("Minute", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).to_civil().minute)))),
     ("Second", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).to_civil().second)))),
     ("Nanosecond", &[], |t, _| Ok(Value::Int(i64::from(template_value_as_time(t).nanos)))),
     ("IsZero", &[], |t, _| Ok(Value::Bool(template_value_as_time(t).is_zero()))),
-    ("Add", &[Param::Duration], |t, args| Ok(Value::Time(template_value_as_time(t).add_nanos(template_value_as_int(&args[0]))))),
-    ("Sub", &[Param::Time], |t, args| Ok(Value::Duration(template_value_as_time(t).nanos_since(template_value_as_time(&args[0]))))),
-    ("Before", &[Param::Time], |t, args| Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) < 0))),
-    ("After", &[Param::Time], |t, args| Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) > 0))),
-    ("Equal", &[Param::Time], |t, args| Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) == 0))),
-    ("Compare", &[Param::Time], |t, args| Ok(Value::Int(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])).signum()))),
+    ("Add", &[Param::Duration], |t, args| {
+        Ok(Value::Time(template_value_as_time(t).add_nanos(template_value_as_int(&args[0]))))
+    }),
+    ("Sub", &[Param::Time], |t, args| {
+        Ok(Value::Duration(template_value_as_time(t).nanos_since(template_value_as_time(&args[0]))))
+    }),
+    ("Before", &[Param::Time], |t, args| {
+        Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) < 0))
+    }),
+    ("After", &[Param::Time], |t, args| {
+        Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) > 0))
+    }),
+    ("Equal", &[Param::Time], |t, args| {
+        Ok(Value::Bool(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])) == 0))
+    }),
+    ("Compare", &[Param::Time], |t, args| {
+        Ok(Value::Int(template_value_as_time(t).nanos_since(template_value_as_time(&args[0])).signum()))
+    }),
     ("AddDate", &[Param::Int; 3], |t, args| {
-        Ok(Value::Time(template_value_as_time(t).add_date(template_value_as_int(&args[0]), template_value_as_int(&args[1]), template_value_as_int(&args[2]))))
+        Ok(Value::Time(template_value_as_time(t).add_date(
+            template_value_as_int(&args[0]),
+            template_value_as_int(&args[1]),
+            template_value_as_int(&args[2]),
+        )))
     }),
     ("Truncate", &[Param::Duration], |t, args| {
-        Ok(Value::Time(template_value_as_time(t).add_nanos(-template_value_as_time(t).truncation_remainder_nanos(template_value_as_int(&args[0])))))
+        Ok(Value::Time(template_value_as_time(t).add_nanos(
+            -template_value_as_time(t).truncation_remainder_nanos(template_value_as_int(&args[0])),
+        )))
     }),
     ("Round", &[Param::Duration], |t, args| {
         let unit = template_value_as_int(&args[0]).max(1);
         let rest = template_value_as_time(t).truncation_remainder_nanos(unit);
-        Ok(Value::Time(template_value_as_time(t).add_nanos(if rest < unit - rest { -rest } else { unit - rest })))
+        Ok(Value::Time(template_value_as_time(t).add_nanos(if rest < unit - rest {
+            -rest
+        } else {
+            unit - rest
+        })))
     }),
     ("MarshalText", &[], |t, _| Ok(Value::from_bytes(marshal_rfc3339(t, "MarshalText")?.bytes()))),
     ("MarshalJSON", &[], |t, _| {
@@ -115,9 +147,14 @@ static TIME_METHODS: MethodTable = &[
     ("AppendText", &[Param::Of(&BYTES)], |t, args| {
         Ok(append_to_go_byte_slice(&args[0], marshal_rfc3339(t, "AppendText")?))
     }),
-    ("AppendBinary", &[Param::Of(&BYTES)], |t, args| Ok(append_to_go_byte_slice(&args[0], template_value_as_time(t).to_binary()))),
+    ("AppendBinary", &[Param::Of(&BYTES)], |t, args| {
+        Ok(append_to_go_byte_slice(&args[0], template_value_as_time(t).to_binary()))
+    }),
     ("AppendFormat", &[Param::Of(&BYTES), Param::Text], |t, args| {
-        Ok(append_to_go_byte_slice(&args[0], template_value_as_time(t).format(args[1].as_text().unwrap_or_default())))
+        Ok(append_to_go_byte_slice(
+            &args[0],
+            template_value_as_time(t).format(args[1].as_text().unwrap_or_default()),
+        ))
     }),
 ];
 
@@ -150,7 +187,9 @@ const DURATION_METHODS: MethodTable = &[
     ("Microseconds", &[], |d, _| Ok(new_int64_template_value(template_value_as_int(d) / 1_000))),
     ("Nanoseconds", &[], |d, _| Ok(new_int64_template_value(template_value_as_int(d)))),
     ("Abs", &[], |d, _| Ok(Value::Duration(template_value_as_int(d).saturating_abs()))),
-    ("Round", &[Param::Duration], |d, args| Ok(Value::Duration(round_duration(template_value_as_int(d), template_value_as_int(&args[0]))))),
+    ("Round", &[Param::Duration], |d, args| {
+        Ok(Value::Duration(round_duration(template_value_as_int(d), template_value_as_int(&args[0]))))
+    }),
     ("Truncate", &[Param::Duration], |d, args| {
         let value = template_value_as_int(d);
         let unit = template_value_as_int(&args[0]);

@@ -225,7 +225,11 @@ impl<'a> Library<'a> {
 }
 
 /// Checks that `text` parses as a `text/template` template.
-pub fn validate_template_syntax(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
+pub fn validate_template_syntax(
+    name: &str,
+    text: &str,
+    functions: &dyn Functions,
+) -> Result<(), TemplateError> {
     parse::parse_go_template_definitions(name, text, functions).map(|_| ())
 }
 

@@ -122,8 +122,9 @@ impl Number {
 
         if text.starts_with('\'') {
             let Some(code) = unquote_go_char_literal(text).map(i64::from) else {
-                let is_character =
-                    |end: usize| text.get(..end).and_then(|start| unquote_go_char_literal(&format!("{start}'")));
+                let is_character = |end: usize| {
+                    text.get(..end).and_then(|start| unquote_go_char_literal(&format!("{start}'")))
+                };
                 let has_several_chars = (2..text.len().min(12)).any(|end| is_character(end).is_some());
                 return Err(if has_several_chars {
                     format!("malformed character constant: {text}")
@@ -143,7 +144,9 @@ impl Number {
         if let Some(int) = parse_int_with_base_prefix(text) {
             return number(Some(int), Some(Value::Int(int)));
         }
-        if parse_uint_with_base_prefix(&text.replace('_', "")).is_some_and(|uint| i64::try_from(uint).is_err()) {
+        if parse_uint_with_base_prefix(&text.replace('_', ""))
+            .is_some_and(|uint| i64::try_from(uint).is_err())
+        {
             return number(None, None);
         }
 

@@ -136,7 +136,10 @@ impl Parser<'_> {
                 if tree.is_empty() {
                     return Ok(());
                 }
-                self.syntax_error(format!("template: multiple definition of template {}", quote_go_string(&tree.name)))
+                self.syntax_error(format!(
+                    "template: multiple definition of template {}",
+                    quote_go_string(&tree.name)
+                ))
             }
             _ => {
                 self.trees.insert(tree.name.clone(), Arc::new(tree));

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::cursor::Mark;
 use super::syntax::{Document, Id, Syntax, Tag};
-use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, yaml_nesting_too_deep_error, resolve};
+use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, resolve, yaml_nesting_too_deep_error};
 
 /// The number of values that YAML aliases may expand to regardless of their share of the document.
 /// A tree of that size takes less than 100 MB.

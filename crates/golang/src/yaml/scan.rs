@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use super::cursor::{Cursor, Mark, is_blank, starts_with_separator};
-use super::{MAX_DEPTH, YamlError, yaml_nesting_too_deep_error, scalar};
+use super::{MAX_DEPTH, YamlError, scalar, yaml_nesting_too_deep_error};
 
 /// The maximum length in characters of a YAML mapping key that is not introduced by `?`. This
 /// bounds the token queue.

@@ -1,4 +1,4 @@
-//! Limits for the YAML files that are decoded with serde instead of [`super::parse`].
+//! Limits for the YAML files that are decoded with serde instead of [`super::parse_yaml_document`].
 
 /// The maximum total number of YAML parser events that aliases may expand to, about the same as in
 /// go-yaml. A tree of that size takes less than 100 MB.

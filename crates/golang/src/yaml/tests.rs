@@ -4,7 +4,9 @@ use super::*;
 
 fn yaml_to_json(text: &str, version: Version) -> String {
     crate::encode_go_value_as_json(
-        &parse_as_go_yaml_version(text, version).unwrap_or_else(|error| panic!("{text:?}: {error}")).to_value(),
+        &parse_as_go_yaml_version(text, version)
+            .unwrap_or_else(|error| panic!("{text:?}: {error}"))
+            .to_value(),
     )
     .unwrap()
 }
@@ -24,7 +26,10 @@ fn yaml_scalars_keep_their_source_text_and_position() {
     assert_eq!(items.iter().map(Node::scalar_text).collect::<Vec<_>>(), [Some("yes"), Some("x"), Some("")]);
     assert_eq!((items[1].line, items[1].column), (4, 5));
 
-    assert_eq!(crate::encode_go_value_as_json(&node.to_value()).unwrap(), r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#);
+    assert_eq!(
+        crate::encode_go_value_as_json(&node.to_value()).unwrap(),
+        r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#
+    );
     assert_eq!(parse_yaml_document("").unwrap().kind, Kind::Null);
 }
 
@@ -72,7 +77,9 @@ fn yaml_parser_accepts_json_escapes_and_tabs_on_empty_lines() {
 fn merge_key_precedence_depends_on_go_yaml_version() {
     let merged = |mapping: &str, version| {
         let text = format!("[&a {{k: 1, params: {{x: 1}}, labels: {{x: 1}}}}, &b {{k: 2}}, {mapping}]");
-        let Kind::List(items) = parse_as_go_yaml_version(&text, version).unwrap().kind else { panic!("{text}") };
+        let Kind::List(items) = parse_as_go_yaml_version(&text, version).unwrap().kind else {
+            panic!("{text}")
+        };
         crate::encode_go_value_as_json(&items[2].to_value()).unwrap()
     };
 
@@ -132,8 +139,10 @@ fn yaml_nesting_depth_and_alias_expansion_are_limited() {
 fn large_yaml_files_with_many_comments_and_aliases_load() {
     let comments = "  # - alert: Old\n".repeat(5_000);
     let rules = "  - {expr: up, labels: *l}\n".repeat(25_000);
-    let node = parse_yaml_document(&format!("rules:\n{comments}  - {{labels: &l {{commit: 12e4567, x: .inf}}}}\n{rules}"))
-        .unwrap();
+    let node = parse_yaml_document(&format!(
+        "rules:\n{comments}  - {{labels: &l {{commit: 12e4567, x: .inf}}}}\n{rules}"
+    ))
+    .unwrap();
 
     let Some(Kind::List(items)) = node.get("rules").map(|rules| &rules.kind) else { panic!("{node:?}") };
     let labels = items[25_000].get("labels").unwrap();

@@ -12,7 +12,10 @@ use super::aws::{Credentials, Sigv4};
 use super::azure::AzureAd;
 use super::environment::EnvLookup;
 use super::google::GoogleIam;
-use super::sigv4::{SECURITY_TOKEN, SigningInput, build_sigv4_canonical_url, normalize_url_path, build_sigv4_signature_headers};
+use super::sigv4::{
+    SECURITY_TOKEN, SigningInput, build_sigv4_canonical_url, build_sigv4_signature_headers,
+    normalize_url_path,
+};
 use crate::api::Api;
 use crate::common::{ConnectionContext, sensitive_header_value};
 use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};

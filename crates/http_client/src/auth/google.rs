@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::environment::{EnvLookup, Environment, first_non_empty_string, read_credentials_file};
 use super::jwt::{self, JWT_BEARER};
-use super::token::{Token, fetch_access_token, redact_secrets_in_error, remaining_credential_lifetime, request_oauth_token};
+use super::token::{
+    Token, fetch_access_token, redact_secrets_in_error, remaining_credential_lifetime, request_oauth_token,
+};
 use crate::api::{Api, ApiError, Request, encode_url_query_string};
 use crate::secret::Secret;
 
@@ -65,7 +67,8 @@ impl GoogleIam {
             Ok((
                 (
                     token,
-                    first_non_empty_string([project, json_string_at_pointer(&file, "/quota_project_id")]).to_owned(),
+                    first_non_empty_string([project, json_string_at_pointer(&file, "/quota_project_id")])
+                        .to_owned(),
                 ),
                 lifetime,
             ))
@@ -90,8 +93,10 @@ impl GoogleIam {
     async fn fetch_instance_token(&self, api: &Api) -> Result<Token, ApiError> {
         let server = first_non_empty_string([self.environment.get("GCE_METADATA_HOST"), METADATA]);
         let path = "computeMetadata/v1/instance/service-accounts/default/token";
-        let request =
-            Request::get(format!("http://{server}/{path}?{}", encode_url_query_string([("scopes", self.scope)])));
+        let request = Request::get(format!(
+            "http://{server}/{path}?{}",
+            encode_url_query_string([("scopes", self.scope)])
+        ));
         let token = fetch_access_token(
             &api.cloud_metadata_client(METADATA_TIMEOUT),
             request.with_header("metadata-flavor", "Google")?,

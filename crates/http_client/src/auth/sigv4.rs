@@ -151,7 +151,8 @@ mod tests {
         let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
         let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };
-        let signed = build_sigv4_signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
+        let signed =
+            build_sigv4_signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
         assert_eq!(signed["x-amz-date"], "20150830T123600Z");
         signed[AUTHORIZATION].to_str().unwrap().to_owned()
     }
@@ -176,7 +177,8 @@ mod tests {
     /// computes.
     #[test]
     fn sigv4_escapes_url_paths_and_queries_like_the_aws_sdk() {
-        let signed = sign_with_aws_example_credentials("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
+        let signed =
+            sign_with_aws_example_credentials("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
         assert!(
             signed.ends_with("d361911196b549d1473bab6395dfb9640dd1b20f2f41cd2db33f41c05a14b749"),
             "{signed}"

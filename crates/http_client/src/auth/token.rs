@@ -36,8 +36,13 @@ pub(super) async fn request_oauth_token(
 }
 
 /// Sends a request that contains `secrets`, and reads the token in the response.
-pub(super) async fn fetch_access_token(api: &Api, request: Request, secrets: &[&str]) -> Result<Token, ApiError> {
-    let response: Value = api.send_for_json(request).await.map_err(|error| redact_secrets_in_error(&error, secrets))?;
+pub(super) async fn fetch_access_token(
+    api: &Api,
+    request: Request,
+    secrets: &[&str],
+) -> Result<Token, ApiError> {
+    let response: Value =
+        api.send_for_json(request).await.map_err(|error| redact_secrets_in_error(&error, secrets))?;
     let token = json_scalar_to_string(&response["access_token"]);
     if token.is_empty() {
         return Err(ApiError::from_message("the token server returned no token"));

@@ -14,7 +14,9 @@ use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, spawn_tcp_listener, response_whose_body_never_arrives, prometheus_text_format_response};
+use crate::test_server::{
+    Server, prometheus_text_format_response, response_whose_body_never_arrives, spawn_tcp_listener,
+};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
 struct HangingServer {
@@ -43,7 +45,9 @@ async fn start_hanging_server() -> HangingServer {
         let mut hangs = hangs.subscribe();
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
-            let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(prometheus_text_format_response("ok")) });
+            let service = hyper::service::service_fn(|_| async {
+                Ok::<_, Infallible>(prometheus_text_format_response("ok"))
+            });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             let mut connection = Box::pin(builder.serve_connection(io, service));
             tokio::select! {

@@ -12,7 +12,10 @@ use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, response_with_gzipped_body, redirect_response, spawn_tcp_listener, prometheus_text_format_response};
+use crate::test_server::{
+    Server, prometheus_text_format_response, redirect_response, response_with_gzipped_body,
+    spawn_tcp_listener,
+};
 
 fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
@@ -514,11 +517,14 @@ async fn request_client_sends_bodies_and_returns_any_status() {
 #[tokio::test]
 async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
     let big = vec![b'x'; 900 << 10];
-    let server =
-        Server::start(
-            move |request| if request.uri == "/z" { response_with_gzipped_body(&big) } else { prometheus_text_format_response(big.clone()) },
-        )
-        .await;
+    let server = Server::start(move |request| {
+        if request.uri == "/z" {
+            response_with_gzipped_body(&big)
+        } else {
+            prometheus_text_format_response(big.clone())
+        }
+    })
+    .await;
     let client = new_test_http_client(&HttpConfig::default());
     let plain = server.url("/");
     let zipped = server.url("/z");

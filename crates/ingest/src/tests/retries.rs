@@ -11,7 +11,11 @@ fn single_shard_fixture() -> Fixture {
 /// Injects one fault into the shard of [`single_shard_fixture`].
 fn inject_shard_write_fault(fixture: &Fixture, fault: Fault) {
     fixture.inject_faults(
-        shard_for_series(&ShardMap::new_with_equal_key_ranges(1), &labels_with_name_and_instance("up", "a"), NOW),
+        shard_for_series(
+            &ShardMap::new_with_equal_key_ranges(1),
+            &labels_with_name_and_instance("up", "a"),
+            NOW,
+        ),
         [fault],
     );
 }

@@ -108,7 +108,11 @@ mod tests {
             (-1074, 0, 5e-324),
             (-1080, 0, 0.0),
         ] {
-            assert_eq!(exponential_bucket_upper_bound(index, schema), bound, "bucket {index} of schema {schema}");
+            assert_eq!(
+                exponential_bucket_upper_bound(index, schema),
+                bound,
+                "bucket {index} of schema {schema}"
+            );
         }
     }
 

@@ -149,7 +149,11 @@ fn prefix_suffix_and_substring_regexes_match_correctly() {
     assert_regex_matches_only(".*..*", &["é"], &[""]);
     assert_regex_matches_only("a.+.+b", &["aéxb"], &["axb"]);
     assert_regex_matches_only("5..", &["500", "5éé"], &["50", "5000", "400"]);
-    assert_regex_matches_only("a.c.*e.g.*.i", &["abcdefg-i", "abcefgefghi"], &["abcdefi", "abcefg", "acefghi"]);
+    assert_regex_matches_only(
+        "a.c.*e.g.*.i",
+        &["abcdefg-i", "abcefgefghi"],
+        &["abcdefi", "abcefg", "acefghi"],
+    );
     assert_regex_matches_only(".*a.c.*", &["xxabcx", "aéc"], &["ac", "abd"]);
     assert_regex_matches_only("[^/]+/.*x[^é]*", &["é/x", "a/éx1"], &["/x", "a/xé"]);
 

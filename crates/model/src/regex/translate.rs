@@ -112,7 +112,9 @@ impl Writer {
         match node {
             Node::Any { newline: true } => self.out.push_str("(?s-u:.)"),
             Node::Any { newline: false } => self.out.push_str("(?-u:[^\\n])"),
-            Node::Class { items, negated: true, fold: false } if items.iter().all(is_regex_class_item_ascii_only) => {
+            Node::Class { items, negated: true, fold: false }
+                if items.iter().all(is_regex_class_item_ascii_only) =>
+            {
                 self.out.push_str("(?-u:");
                 self.write_character_class(items, true, false);
                 self.out.push(')');

@@ -103,7 +103,11 @@ fn keep_and_drop_actions_filter_label_sets() {
 
 #[test]
 fn hashmod_matches_prometheus() {
-    assert_relabeling_result("c=baz", &["source=c | target=d | action=hashmod | mod=1000"], Some("c=baz d=976"));
+    assert_relabeling_result(
+        "c=baz",
+        &["source=c | target=d | action=hashmod | mod=1000"],
+        Some("c=baz d=976"),
+    );
     assert_relabeling_result(
         "a=foo\nbar",
         &["source=a | target=b | action=hashmod | mod=1000"],
@@ -123,7 +127,11 @@ fn labelmap_labelkeep_and_labeldrop_match_label_names() {
         &["regex=__meta_(my.*) | action=labelmap"],
         Some("__meta_my_bar=aaa __meta_other=c my_bar=aaa"),
     );
-    assert_relabeling_result("a=foo b1=bar b2=baz", &["regex=(b.*) | action=labelkeep"], Some("b1=bar b2=baz"));
+    assert_relabeling_result(
+        "a=foo b1=bar b2=baz",
+        &["regex=(b.*) | action=labelkeep"],
+        Some("b1=bar b2=baz"),
+    );
     assert_relabeling_result("a=foo b1=bar b2=baz", &["regex=(b.*) | action=labeldrop"], Some("a=foo"));
 }
 

@@ -43,7 +43,10 @@ impl DeltaOrigin {
     /// Creates the origin of a delta from `start` to `timestamp` whose data point has the hash
     /// `point`.
     pub fn new(start: i64, timestamp: i64, point: u64) -> Self {
-        Self { age_ms: delta_interval_ms(start, timestamp), point: extract_low_bits(point, Self::POINT_BITS).max(1) }
+        Self {
+            age_ms: delta_interval_ms(start, timestamp),
+            point: extract_low_bits(point, Self::POINT_BITS).max(1),
+        }
     }
 
     /// Encodes the delta sample's identity as the value that replaces its start timestamp.
@@ -59,7 +62,10 @@ impl DeltaOrigin {
             return Self { age_ms: delta_interval_ms(start, timestamp), ..Self::default() };
         }
         let bits = MAX_PACKED_ORIGIN.abs_diff(start);
-        Self { age_ms: extract_low_bits(bits, AGE_BITS), point: extract_low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
+        Self {
+            age_ms: extract_low_bits(bits, AGE_BITS),
+            point: extract_low_bits(bits >> POINT_SHIFT, Self::POINT_BITS),
+        }
     }
 }
 

@@ -31,7 +31,11 @@ impl Parser<'_> {
                 let inner = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
                 let start = inner.span.start;
-                Ok(self.apply_unary_sign_to_duration(minus, sign.span, wrap_duration_expr_in_parens(inner, start)))
+                Ok(self.apply_unary_sign_to_duration(
+                    minus,
+                    sign.span,
+                    wrap_duration_expr_in_parens(inner, start),
+                ))
             }
             Kind::Operator(BinaryOp::Add | BinaryOp::Sub) => {
                 self.count_operator_against_limit(sign.span)?;

@@ -180,7 +180,9 @@ impl Parser<'_> {
                 Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
             }
             Kind::String => {
-                let kind = match String::from_utf8(crate::quote::unquote_promql_string_literal(self.span_text(first.span))) {
+                let kind = match String::from_utf8(crate::quote::unquote_promql_string_literal(
+                    self.span_text(first.span),
+                )) {
                     Ok(text) => ExprKind::String(text),
                     Err(error) => ExprKind::Bytes(error.into_bytes()),
                 };

@@ -133,7 +133,8 @@ impl Parser<'_> {
         };
 
         if !valid {
-            self.diagnostics.push(token.span, format!("invalid label name for grouping: {}", quote_go_string(&label)));
+            self.diagnostics
+                .push(token.span, format!("invalid label name for grouping: {}", quote_go_string(&label)));
         }
         self.consume_token()?;
         Ok(label)
@@ -181,8 +182,10 @@ impl Parser<'_> {
                     return self.abort_with_error(name.span, "a label name is empty");
                 }
                 if builder.get(&label).is_some() {
-                    return self
-                        .abort_with_error(name.span, format!("label name {} appears twice", quote_go_string(&label)));
+                    return self.abort_with_error(
+                        name.span,
+                        format!("label name {} appears twice", quote_go_string(&label)),
+                    );
                 }
                 builder.set(&label, &text);
                 self.consume_token()?;

@@ -88,7 +88,10 @@ impl LiteralFields {
                     "not_reset" => ResetHint::NotReset,
                     "gauge" => ResetHint::Gauge,
                     _ => {
-                        return Err((word_start, format!("bad histogram descriptor found: {}", quote_go_string(word))));
+                        return Err((
+                            word_start,
+                            format!("bad histogram descriptor found: {}", quote_go_string(word)),
+                        ));
                     }
                 };
             }

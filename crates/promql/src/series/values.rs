@@ -141,9 +141,13 @@ impl<'a> ValueParser<'a> {
         }
         parse_promql_number(text).map_err(|error| match error {
             number::NumberError::Syntax => (start, format!("bad number syntax: {}", quote_go_string(text))),
-            number::NumberError::Range(_) => {
-                (start, format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote_go_string(text)))
-            }
+            number::NumberError::Range(_) => (
+                start,
+                format!(
+                    "error parsing number: strconv.ParseFloat: parsing {}: {error}",
+                    quote_go_string(text)
+                ),
+            ),
         })
     }
 

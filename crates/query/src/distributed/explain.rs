@@ -8,7 +8,9 @@ use model::{Failure, StepGrid};
 use promql::ast::Expr;
 use serde_json::{Value, json};
 
-use super::fan_out::{NodeShards, are_all_shards_local, choose_initial_query_pushdown, region_name_of_shards};
+use super::fan_out::{
+    NodeShards, are_all_shards_local, choose_initial_query_pushdown, region_name_of_shards,
+};
 use crate::error::QueryError;
 
 /// Returns, as JSON, the plan of a query over the nodes and shards in `groups`.

@@ -105,8 +105,10 @@ pub(crate) fn choose_initial_query_pushdown(
 ) -> Pushdown {
     // Evaluating joins remotely needs an extra round trip, so do it only in queries across regions,
     // where the traffic that it saves is expensive.
-    let is_region =
-        |group: &NodeShards| region_name_of_shards(reader, &group.1).is_some() && !region_may_duplicate_other_regions_series(reader, group);
+    let is_region = |group: &NodeShards| {
+        region_name_of_shards(reader, &group.1).is_some()
+            && !region_may_duplicate_other_regions_series(reader, group)
+    };
     match (overlapping, groups.iter().all(is_region)) {
         (true, _) => Pushdown::Nothing,
         (false, true) => Pushdown::Joins,
@@ -167,8 +169,9 @@ impl FanOut<'_> {
         let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { split_into_one_request_per_shard(&groups) } else { groups };
         let regions = region_join::RegionMerger::new(self, &groups, expr, grid);
-        let (replicated, groups) =
-            groups.into_iter().partition(|group| region_may_duplicate_other_regions_series(self.reader, group));
+        let (replicated, groups) = groups
+            .into_iter()
+            .partition(|group| region_may_duplicate_other_regions_series(self.reader, group));
 
         let mut rounds = Rounds {
             fan_out: self,
@@ -338,7 +341,8 @@ impl FanOut<'_> {
             .await
         {
             Ok(Ok(mut bytes)) => {
-                let store_bytes = self.extract_region_timeout_and_warnings(&shards, &mut bytes, started.elapsed());
+                let store_bytes =
+                    self.extract_region_timeout_and_warnings(&shards, &mut bytes, started.elapsed());
                 let response = FanOutResponse::Encoded(bytes, shards.first().copied().unwrap_or(ShardId(0)));
                 Ok(RequestOutcome::Responded { response, store_bytes })
             }

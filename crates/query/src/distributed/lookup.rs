@@ -109,7 +109,11 @@ impl LookupResponse {
 
     /// Merges two responses, sorted and deduplicated, keeping at most `limit` entries (0 = all).
     pub(crate) fn merge(self, other: Self, limit: usize) -> Self {
-        fn merge_sort_dedup_and_truncate<T: Ord>(mut items: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
+        fn merge_sort_dedup_and_truncate<T: Ord>(
+            mut items: Vec<T>,
+            mut more: Vec<T>,
+            limit: usize,
+        ) -> Vec<T> {
             items.append(&mut more);
             items.sort_unstable();
             items.dedup();
@@ -120,9 +124,13 @@ impl LookupResponse {
         }
 
         match (self, other) {
-            (Self::Series(all), Self::Series(more)) => Self::Series(merge_sort_dedup_and_truncate(all, more, limit)),
+            (Self::Series(all), Self::Series(more)) => {
+                Self::Series(merge_sort_dedup_and_truncate(all, more, limit))
+            }
             (Self::Strings(all), Self::Strings(more)) => Self::Strings(
-                merge_sort_dedup_and_truncate(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
+                merge_sort_dedup_and_truncate(all.iter().collect(), more.iter().collect(), limit)
+                    .into_iter()
+                    .collect(),
             ),
             (Self::Metadata(mut all), Self::Metadata(more)) => {
                 all.extend(more);

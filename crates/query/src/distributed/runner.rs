@@ -95,8 +95,9 @@ impl Leaf {
             let run = async {
                 let permit =
                     frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
-                let source =
-                    self.take_union_of_shard_snapshots(&lookup.shards, lookup.read_level, call.deadline).await?;
+                let source = self
+                    .take_union_of_shard_snapshots(&lookup.shards, lookup.read_level, call.deadline)
+                    .await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
                 let lookup_request = lookup.request.clone();
                 let requests = lookup.build_select_requests(&call.budget);

@@ -22,9 +22,9 @@ pub(crate) async fn take_all_shard_read_snapshots_with_retries(
 ) -> Result<Vec<Arc<dyn SeriesSource>>, QueryError> {
     let retry_deadline = deadline.min(Instant::now() + reader.retry_timeout());
     try_join_all(
-        shards
-            .iter()
-            .map(|shard| take_shard_read_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)),
+        shards.iter().map(|shard| {
+            take_shard_read_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)
+        }),
     )
     .await
 }
@@ -86,7 +86,11 @@ async fn take_shard_read_snapshot_with_retries(
 }
 
 /// Returns the error for `shards` that are still unavailable after all retries.
-pub(crate) fn shards_unavailable_error(reader: &dyn ShardReader, shards: &[ShardId], reason: &str) -> QueryError {
+pub(crate) fn shards_unavailable_error(
+    reader: &dyn ShardReader,
+    shards: &[ShardId],
+    reason: &str,
+) -> QueryError {
     let message = format!("{} not available: {reason}", reader.format_unavailable_shards(shards));
     QueryError::Unavailable { message, retry_after: Duration::from_secs(1) }
 }

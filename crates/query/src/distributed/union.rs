@@ -169,7 +169,9 @@ impl SeriesSource for ShardUnion {
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.collect_label_names_or_values_into(request, terms, limit, found))
+        self.shards
+            .iter()
+            .try_for_each(|shard| shard.collect_label_names_or_values_into(request, terms, limit, found))
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -332,7 +334,8 @@ mod tests {
 
     #[test]
     fn exemplars_of_all_shards_are_sorted_by_labels_and_time() {
-        let exemplar = |timestamp, value| Exemplar { labels: labels_with_only_metric_name("trace"), value, timestamp };
+        let exemplar =
+            |timestamp, value| Exemplar { labels: labels_with_only_metric_name("trace"), value, timestamp };
         let mut first = MemorySource::new();
         let mut second = MemorySource::new();
         first.push_exemplar(&labels_with_only_metric_name("b"), exemplar(1, 1.0));

@@ -181,12 +181,15 @@ impl Store {
     ) -> Result<Vec<T>, Failure> {
         budget.check_cancellation_and_limits()?;
         let received_before = budget.received_bytes();
-        let outcomes =
-            self.runtime.block_on(pair::read_from_all_prometheus_replicas(&self.servers, tenant, async move |server| {
+        let outcomes = self.runtime.block_on(pair::read_from_all_prometheus_replicas(
+            &self.servers,
+            tenant,
+            async move |server| {
                 let profile = server.get_or_fetch_server_config(tenant).await?;
                 let session = Session { store: self, server, profile, tenant, budget };
                 Ok((read(&session).await?, session.profile.external.0.is_some()))
-            }));
+            },
+        ));
         if let Some(warnings) = &self.warnings {
             warnings.add_third_party_store_bytes_read(budget.received_bytes() - received_before);
         }

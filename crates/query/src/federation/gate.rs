@@ -105,8 +105,10 @@ impl RegionGate {
                 .map(|joined| joined.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))),
         };
         response.unwrap_or_else(|_| {
-            Err(self
-                .count_and_build_unavailable_error(format!("{}, after repeated timeouts", format_no_response_timeout_message(limit))))
+            Err(self.count_and_build_unavailable_error(format!(
+                "{}, after repeated timeouts",
+                format_no_response_timeout_message(limit)
+            )))
         })
     }
 
@@ -139,7 +141,9 @@ impl RegionGate {
         let limit = self.limits.timeout;
         let response = timeout(limit, self.send_within_concurrency_limit(&key, request, &warnings))
             .await
-            .unwrap_or_else(|_| Err(self.count_and_build_unavailable_error(format_no_response_timeout_message(limit))));
+            .unwrap_or_else(|_| {
+                Err(self.count_and_build_unavailable_error(format_no_response_timeout_message(limit)))
+            });
 
         match &response {
             Ok(_) => self.close_circuit_breaker(&key),

@@ -206,7 +206,8 @@ impl Link {
             }
         });
 
-        let (response, &()) = tokio::join!(self.send_hedged_request_to_region(tenant, request), initial_check);
+        let (response, &()) =
+            tokio::join!(self.send_hedged_request_to_region(tenant, request), initial_check);
         self.identity.ensure_region_maps_to_one_cluster().map_err(region_unavailable_error)?;
         response
     }
@@ -226,7 +227,10 @@ impl Link {
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
-        self.context.tenancy.check_tenant_may_query_region(&self.config, tenant).map_err(region_unavailable_error)?;
+        self.context
+            .tenancy
+            .check_tenant_may_query_region(&self.config, tenant)
+            .map_err(region_unavailable_error)?;
         let count = u64::from(!request.is_uncounted);
         self.counters.requests.inc_by(count);
 
@@ -418,9 +422,11 @@ impl Link {
 
         let response = match request.budget {
             Some(budget) => download_within_query_memory_budget(&self.client, outbound, budget).await,
-            None => {
-                self.client.send_request(outbound).await.map_err(|error| region_unavailable_error(error.to_string()))
-            }
+            None => self
+                .client
+                .send_request(outbound)
+                .await
+                .map_err(|error| region_unavailable_error(error.to_string())),
         };
         let response = response.map_err(|failure| Failure {
             message: self.redactor.redact_secrets(&failure.message),

@@ -10,7 +10,8 @@ mod random_tests;
 
 use engine::distribute::{RecordedGaps, merge_samples_from_other_region};
 use formats::import::{
-    copy_samples_at_positions, fill_gaps_from_other_replica, fill_gaps_from_replica_without_counter_reset_check, is_staleness_marker_at_position,
+    copy_samples_at_positions, fill_gaps_from_other_replica,
+    fill_gaps_from_replica_without_counter_reset_check, is_staleness_marker_at_position,
 };
 use model::seam::SeriesData;
 
@@ -205,8 +206,9 @@ mod tests {
             data.values[50] = model::stale_nan();
             data
         };
-        let count_stale_markers =
-            |data: SeriesData| (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index)).count();
+        let count_stale_markers = |data: SeriesData| {
+            (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index)).count()
+        };
 
         assert_eq!(
             count_stale_markers(merge_series_of_two_replicas(

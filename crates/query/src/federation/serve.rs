@@ -134,7 +134,10 @@ impl Frontend {
                         .await?;
                     match (found, &lookup_request) {
                         (Some(LookupResponse::Digest(digest)), LookupRequest::Digest(known_hashes)) => {
-                            return Ok(LookupResponse::Digest(digest.label_value_changes_since(known_hashes)).encode()?);
+                            return Ok(LookupResponse::Digest(
+                                digest.label_value_changes_since(known_hashes),
+                            )
+                            .encode()?);
                         }
                         (Some(found), _) => return Ok(found.encode()?),
                         (None, _) => {}

@@ -32,7 +32,11 @@ fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
 impl Tenancy {
     /// Fails if querying `region` would give `tenant` the series of another tenant. An Isobar
     /// region without multi-tenancy rejects the request itself.
-    pub(super) fn check_tenant_may_query_region(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
+    pub(super) fn check_tenant_may_query_region(
+        &self,
+        region: &RegionConfig,
+        tenant: &TenantId,
+    ) -> Result<(), String> {
         match configured_tenant_header(region).map(Vec::as_slice) {
             _ if *tenant == self.default => Ok(()),
             Some([Source::Inline(name)]) if name.expose() == tenant.as_str() => Ok(()),

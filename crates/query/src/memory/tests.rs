@@ -160,7 +160,11 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
                 let is_rule = index % 8 == 7;
                 let tenant = TenantId::new(&random(3).to_string()).unwrap();
                 let size = GRANT_BYTES
-                    + random(if is_rule { 20 * MIB } else { memory_capacity_for_large_queries(80 * MIB) - GRANT_BYTES });
+                    + random(if is_rule {
+                        20 * MIB
+                    } else {
+                        memory_capacity_for_large_queries(80 * MIB) - GRANT_BYTES
+                    });
                 SimulatedQuery {
                     account: memory.open_query_memory_account(&tenant, is_rule),
                     is_rule,

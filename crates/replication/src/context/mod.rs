@@ -401,8 +401,9 @@ impl Context {
     /// Returns the local Raft group of a shard or of the meta state.
     pub(crate) fn raft_group_for_shard_or_meta(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
-        let found =
-            groups.values().find(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject);
+        let found = groups
+            .values()
+            .find(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject);
         let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)
     }

@@ -29,7 +29,9 @@ impl Coordinator {
     pub fn quorum_status(&self) -> Option<Quorum> {
         let state = self.upgrade_weak_handle().ok()?;
         let context = &state.context;
-        let Some(meta) = context.meta.load_full() else { return quorum_status_before_raft_groups_start(context) };
+        let Some(meta) = context.meta.load_full() else {
+            return quorum_status_before_raft_groups_start(context);
+        };
         let cluster = context.cluster.load_full()?;
 
         let reachable = context.reachable_members();

@@ -11,7 +11,9 @@ const SENDER: &str = "sender";
 async fn start_loopback_replication_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
-    Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry).await.unwrap()
+    Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry)
+        .await
+        .unwrap()
 }
 
 async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
@@ -44,15 +46,25 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
         coordinator
             .write_if_lease_is_held(
                 &first,
-                vec![build_coordination_store_write("a/1", "x"), build_coordination_store_write("a/2", "y"), build_coordination_store_write("b", "z")],
+                vec![
+                    build_coordination_store_write("a/1", "x"),
+                    build_coordination_store_write("a/2", "y"),
+                    build_coordination_store_write("b", "z"),
+                ],
             )
             .await
             .unwrap();
         coordinator.write_if_lease_is_held(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
-        assert_eq!(coordinator.list_entries_with_key_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
+        assert_eq!(
+            coordinator.list_entries_with_key_prefix(b"a/").unwrap(),
+            [(b"a/1".to_vec(), b"x".to_vec())]
+        );
         assert!(
             coordinator
-                .compare_and_set(vec![build_coordination_store_write("b", "z")], vec![build_coordination_store_write("b", "w")])
+                .compare_and_set(
+                    vec![build_coordination_store_write("b", "z")],
+                    vec![build_coordination_store_write("b", "w")]
+                )
                 .await
                 .unwrap()
         );
@@ -74,7 +86,9 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
         assert!(second.lease_handover_count() > first.lease_handover_count());
 
         assert_eq!(
-            coordinator.write_if_lease_is_held(&first, vec![build_coordination_store_write("a/1", "old")]).await,
+            coordinator
+                .write_if_lease_is_held(&first, vec![build_coordination_store_write("a/1", "old")])
+                .await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
@@ -139,7 +153,10 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         assert!(new_lease.lease_handover_count() > lease.lease_handover_count());
         assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
         assert_eq!(
-            nodes[next].coordinator().write_if_lease_is_held(&lease, vec![build_coordination_store_write("k", "late")]).await,
+            nodes[next]
+                .coordinator()
+                .write_if_lease_is_held(&lease, vec![build_coordination_store_write("k", "late")])
+                .await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(participants[next].borrow().len(), 2);

@@ -263,7 +263,10 @@ impl DataDir {
 
     /// Durably records in the NODE file the data directory's logical age, and whether it is a
     /// possibly stale copy.
-    pub(crate) fn set_logical_age_and_was_copied(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
+    pub(crate) fn set_logical_age_and_was_copied(
+        &self,
+        history: DataDirHistory,
+    ) -> Result<(), ReplicationError> {
         self.update_node_file(|contents| contents.1 = history)
     }
 
@@ -555,7 +558,9 @@ mod tests {
         let named = DataDir::open(&dir, Some("eu")).unwrap().identity();
         assert_eq!((named.cluster_name.as_str(), named.node), ("eu", first.node));
         assert_eq!(DataDir::open(&dir, None).unwrap().identity().cluster_name, "eu");
-        assert!(open_data_dir_expecting_error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
+        assert!(
+            open_data_dir_expecting_error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#)
+        );
     }
 
     #[test]
@@ -682,7 +687,10 @@ mod tests {
         }
 
         std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 4")).unwrap();
-        assert!(open_data_dir_expecting_error(temp.path(), None).contains("has format 4, this binary reads up to 3"));
+        assert!(
+            open_data_dir_expecting_error(temp.path(), None)
+                .contains("has format 4, this binary reads up to 3")
+        );
 
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(temp.path().join("log")).unwrap();

@@ -25,7 +25,11 @@ fn fnv1a_checksum(text: &str) -> String {
 }
 
 /// Writes the NODE file of a directory that is not in use.
-pub(crate) fn write_identity_to_node_file(dir: &Path, identity: &Identity, format: u32) -> Result<(), ReplicationError> {
+pub(crate) fn write_identity_to_node_file(
+    dir: &Path,
+    identity: &Identity,
+    format: u32,
+) -> Result<(), ReplicationError> {
     write_node_file(dir, identity, DataDirHistory::default(), format)
 }
 
@@ -50,7 +54,12 @@ pub(super) fn creation_time_ns(file: &File) -> std::io::Result<u128> {
     Ok(created.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |age| age.as_nanos()))
 }
 
-fn encode_node_identity_file(identity: &Identity, history: DataDirHistory, created_ns: u128, format: u32) -> String {
+fn encode_node_identity_file(
+    identity: &Identity,
+    history: DataDirHistory,
+    created_ns: u128,
+    format: u32,
+) -> String {
     let Identity { cluster_name, has_configured_name: name_chosen, node, membership: membership_state } =
         identity;
     let mut text = format!(

@@ -121,7 +121,10 @@ async fn mark_import_running_in_retention_state(context: &Context) -> Result<(),
 
 /// Returns the bytes available for imports on the fullest storage node, and that node. An
 /// unreachable node counts too, because it will catch up.
-async fn import_capacity_of_fullest_node(local: &LocalShards, cluster: &Cluster) -> Result<(u64, NodeId), Failure> {
+async fn import_capacity_of_fullest_node(
+    local: &LocalShards,
+    cluster: &Cluster,
+) -> Result<(u64, NodeId), Failure> {
     let unknown =
         || Failure::unavailable("the sizes of some shards or disks are not known at the moment", RETRY_AFTER);
     let space = placement::collect_replica_layout(local, cluster).await.0.space.ok_or_else(unknown)?;

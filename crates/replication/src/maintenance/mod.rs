@@ -428,7 +428,11 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
             last_eviction = now;
             stop.block_on_until_stopped(
                 runtime,
-                evict_ended_and_idle_series_from_head(local, now_ms, now.saturating_sub(started) >= IDLE_GRACE_PERIOD),
+                evict_ended_and_idle_series_from_head(
+                    local,
+                    now_ms,
+                    now.saturating_sub(started) >= IDLE_GRACE_PERIOD,
+                ),
             );
         }
 

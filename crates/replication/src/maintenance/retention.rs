@@ -79,7 +79,8 @@ impl RetentionTracker {
         let stored = context.store.meta_table().get(RETENTION_KEY)?;
         let mut clocks = cluster_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
-        let Some(time) = retention_state::time_reached_by_quorum_of_clocks(clocks, cluster.storage_members().count())
+        let Some(time) =
+            retention_state::time_reached_by_quorum_of_clocks(clocks, cluster.storage_members().count())
         else {
             return Err(Failure::unavailable("too few members report their time", CLOCK_RPC_TIMEOUT));
         };
@@ -214,8 +215,9 @@ impl RetentionTracker {
 fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
     let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
-    (same * 2 > cluster.storage_members().count() && (rules.0.is_empty() || context.uses_newest_data_format()))
-        .then_some(rules)
+    (same * 2 > cluster.storage_members().count()
+        && (rules.0.is_empty() || context.uses_newest_data_format()))
+    .then_some(rules)
 }
 
 /// Updates the per-series retention cutoffs of the shards that this node leads, to match the

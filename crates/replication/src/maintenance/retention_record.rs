@@ -47,7 +47,9 @@ pub(super) async fn compare_and_swap_retention_record(
 
 /// Returns the meta write that suspends the size limit of a restored cluster, whose nodes may hold
 /// more data than the nodes for which the limit was set.
-pub(crate) fn build_write_suspending_size_based_retention(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
+pub(crate) fn build_write_suspending_size_based_retention(
+    meta: &MetaTable,
+) -> Result<Option<MetaWrite>, StorageError> {
     let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {
         state.suspend_retention_size_limit();

@@ -67,7 +67,11 @@ pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec
 
 /// Returns the shortest retention that the `new` retention rules may give a series that the `old`
 /// rules keep for longer, or `None` if no series' retention is shortened.
-fn shortest_retention_reduced_by_rule_change(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
+fn shortest_retention_reduced_by_rule_change(
+    old: &SelectorTable,
+    new: &SelectorTable,
+    default: i64,
+) -> Option<i64> {
     let old = expand_retention_rules(old, default);
     let new = expand_retention_rules(new, default);
     let contains =
@@ -104,7 +108,8 @@ impl RetentionRules {
             self.replaced.push((std::mem::replace(&mut self.current, requested), 0));
         }
         self.replaced.retain(|(old, waited)| {
-            *waited < delay && shortest_retention_reduced_by_rule_change(old, &self.current, default).is_some()
+            *waited < delay
+                && shortest_retention_reduced_by_rule_change(old, &self.current, default).is_some()
         });
     }
 
@@ -244,10 +249,19 @@ mod tests {
     #[test]
     fn longer_retentions_apply_at_once_and_shorter_ones_after_a_delay() {
         let mut rules = RetentionRules::default();
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0),
+            [400, 15, 15]
+        );
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 23),
+            [400, 15, 15]
+        );
         assert_eq!(rules.pending_retention_reduction(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 1),
+            [400, 2, 15]
+        );
         assert_eq!(
             retained_days_after_retention_change(&mut rules, &[], 100),
             [400, 15, 15],
@@ -263,7 +277,10 @@ mod tests {
         retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0);
         retained_days_after_retention_change(&mut rules, &[("b", 2)], 23);
         assert_eq!(retained_days_after_retention_change(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0),
+            [400, 2, 15]
+        );
         assert_eq!(rules.pending_retention_reduction(DEFAULT), None);
     }
 
@@ -299,8 +316,12 @@ mod tests {
     #[test]
     fn only_rule_changes_that_can_shorten_a_retention_are_delayed() {
         let shortened = |old, new| {
-            shortest_retention_reduced_by_rule_change(&retention_rules_by_job(old), &retention_rules_by_job(new), DEFAULT)
-                .map(|ms| ms / DAY_MS)
+            shortest_retention_reduced_by_rule_change(
+                &retention_rules_by_job(old),
+                &retention_rules_by_job(new),
+                DEFAULT,
+            )
+            .map(|ms| ms / DAY_MS)
         };
         assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);
         assert_eq!(shortened(&[("a", 2)], &[("a", 3)]), None);

@@ -11,7 +11,9 @@ use storage::{SelectorTable, SeriesSelector};
 /// processed its input.
 pub(super) type Watermarks = BTreeMap<String, Watermark>;
 
-pub(super) fn keys_of_aggregations_that_delay_retention(selector: &SeriesSelector) -> impl Iterator<Item = &str> {
+pub(super) fn keys_of_aggregations_that_delay_retention(
+    selector: &SeriesSelector,
+) -> impl Iterator<Item = &str> {
     selector.matchers.iter().filter_map(Watermark::watermark_key_from_matcher)
 }
 
@@ -64,8 +66,8 @@ pub(super) fn limit_retention_rules_by_watermarks(
         };
 
         let unknown = Watermark::default();
-        for watermark in
-            keys_of_aggregations_that_delay_retention(selector).map(|key| watermarks.get(key).unwrap_or(&unknown))
+        for watermark in keys_of_aggregations_that_delay_retention(selector)
+            .map(|key| watermarks.get(key).unwrap_or(&unknown))
         {
             rule.held_from = rule.held_from.min(watermark.until);
             let names = watermark.protected_names.iter();
@@ -100,8 +102,9 @@ mod tests {
             let stored = |until: i64| Watermark::decode(&watermark(until).encode()).unwrap();
             let watermarks = until.iter().map(|(key, until)| ((*key).to_owned(), stored(*until))).collect();
             let rules = limit_retention_rules_by_watermarks(&table, &watermarks).into_iter();
-            let floors =
-                rules.map(|rule| (rule.selector.clone(), rule.oldest_retained_timestamp(|time| 100 - time))).collect();
+            let floors = rules
+                .map(|rule| (rule.selector.clone(), rule.oldest_retained_timestamp(|time| 100 - time)))
+                .collect();
             let labels = Labels::from_pairs([(METRIC_NAME, name), ("job", "shop")]).unwrap();
             SeriesFloors(vec![SelectorTable(floors)])
                 .retention_floor_for_series(&TenantId::anonymous(), &labels)

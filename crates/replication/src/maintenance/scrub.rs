@@ -176,15 +176,20 @@ async fn scrub_shard_data_or_wal(local: &Arc<LocalShards>, part: ScrubTarget) ->
         // and has valid checksums.
         local.digests.set_day_digest(id, day, Some(digest));
     } else if shard.is_day_over(day) {
-        let digest =
-            day_digests::compute_day_digest(context, shard, day, |bytes| throttle_scrub_reads(context, bytes))
-                .await?;
+        let digest = day_digests::compute_day_digest(context, shard, day, |bytes| {
+            throttle_scrub_reads(context, bytes)
+        })
+        .await?;
         local.digests.set_day_digest(id, day, digest);
     }
     Ok(())
 }
 
-async fn verify_shard_checksums(context: &Context, shard: &Arc<Shard>, day: Option<i64>) -> Result<(), Failure> {
+async fn verify_shard_checksums(
+    context: &Context,
+    shard: &Arc<Shard>,
+    day: Option<i64>,
+) -> Result<(), Failure> {
     let mut position = None;
     loop {
         let shard = Arc::clone(shard);

@@ -94,7 +94,8 @@ impl DiskUsage {
             );
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
-            self.other_bytes + days.map(|(day, bytes)| unexpired_bytes_of_day(&first_days, day, bytes)).sum::<u64>()
+            self.other_bytes
+                + days.map(|(day, bytes)| unexpired_bytes_of_day(&first_days, day, bytes)).sum::<u64>()
                 > limit
         })
     }

@@ -265,8 +265,10 @@ mod tests {
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("--node.name"))
         );
 
-        node1
-            .record_peer_hello_response(build_bootstrap_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]),
+            NOW,
+        );
         assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_node_join_info(7)));
     }
 

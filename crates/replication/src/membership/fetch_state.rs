@@ -80,7 +80,9 @@ pub(super) async fn prefetch_snapshot_for_shard_repair(
 
     let mut reason = format!("no other replica of {name} is intact");
     for source in sources {
-        match catch_up::fetch_raft_snapshot_from_peer(context, Subject::Shard(shard), &name, &dir, source).await {
+        match catch_up::fetch_raft_snapshot_from_peer(context, Subject::Shard(shard), &name, &dir, source)
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(failure) => reason = format!("failed to fetch its replacement: {failure}"),
         }

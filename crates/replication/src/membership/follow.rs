@@ -73,10 +73,9 @@ impl Membership {
         let cluster = Arc::new(cluster);
         self.context.cluster.store(Some(Arc::clone(&cluster)));
         if self.context.config.is_storage_node
-            && let Err(error) = self
-                .context
-                .data_dir
-                .record_known_peers(&repair::list_peers_and_whether_they_have_all_data(&cluster, self.context.node))
+            && let Err(error) = self.context.data_dir.record_known_peers(
+                &repair::list_peers_and_whether_they_have_all_data(&cluster, self.context.node),
+            )
         {
             tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
@@ -184,8 +183,9 @@ pub(super) async fn start_meta_group(
     }
 
     let context = Arc::clone(&membership.context);
-    let finish =
-        move || catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, ReplicaId(replica));
+    let finish = move || {
+        catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, ReplicaId(replica))
+    };
     let finished = membership.context.raft.pool.run_blocking(finish).await;
     finished.map_err(|error| ReplicationError::raft_group_error("meta group", error))??;
 

@@ -126,7 +126,9 @@ pub(crate) async fn handle_cluster_join_request(
     if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
     }
-    if context.uses_newest_data_format() && !meta::members::node_accepts_newest_data_format(&candidate.node_config) {
+    if context.uses_newest_data_format()
+        && !meta::members::node_accepts_newest_data_format(&candidate.node_config)
+    {
         let format = crate::config::DATA_FORMAT;
         return Ok(Response::Rejected(format!(
             "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
@@ -279,7 +281,8 @@ pub(crate) async fn assign_new_replicas_to_member(
             }
             Some(member) if member.meta_replica == meta_replica => {
                 if is_corrupt
-                    && let Some(reason) = repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node).await
+                    && let Some(reason) =
+                        repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node).await
                 {
                     return Ok(Response::Rejected(reason));
                 }

@@ -252,8 +252,9 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
         if now.saturating_sub(last_age_increment) >= AGE_INCREMENT_INTERVAL {
             last_age_increment = now;
             let history = context.data_dir.logical_age_and_was_copied();
-            if let Err(error) =
-                context.data_dir.set_logical_age_and_was_copied(DataDirHistory { age: history.age + 1, ..history })
+            if let Err(error) = context
+                .data_dir
+                .set_logical_age_and_was_copied(DataDirHistory { age: history.age + 1, ..history })
             {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }

@@ -94,8 +94,9 @@ pub(super) async fn reason_node_cannot_leave_its_raft_groups(
     let statuses = local.request_all_node_statuses().await;
     let replicas = cluster.replicas_on(node);
     let staying = replicas.iter().filter(|(.., placed)| !placed.leaving);
-    if let Some(reason) =
-        staying.filter_map(|(shard, ..)| reason_replica_cannot_leave_raft_group(cluster, &statuses, *shard, node)).next()
+    if let Some(reason) = staying
+        .filter_map(|(shard, ..)| reason_replica_cannot_leave_raft_group(cluster, &statuses, *shard, node))
+        .next()
     {
         return Some(reason);
     }
@@ -448,7 +449,10 @@ mod tests {
             placed.map(|(replica, placed)| (placed.node, status(replica))).collect()
         };
 
-        assert_eq!(reason_replica_cannot_leave_raft_group(&cluster, &healthy(&[100, 200, 300]), shard, node), None);
+        assert_eq!(
+            reason_replica_cannot_leave_raft_group(&cluster, &healthy(&[100, 200, 300]), shard, node),
+            None
+        );
         assert!(
             reason_replica_cannot_leave_raft_group(&cluster, &healthy(&[100, 200]), shard, node)
                 .unwrap()

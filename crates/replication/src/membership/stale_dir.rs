@@ -280,7 +280,10 @@ pub(super) async fn verify_data_dir(
             .await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.data_dir.set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history })?;
+        membership
+            .context
+            .data_dir
+            .set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history })?;
     }
     Ok(())
 }
@@ -367,9 +370,10 @@ async fn request_replacement_of_stale_replicas(
     // Raise the data directory's age counter above any value that a peer has seen. Peers detect a
     // stale directory by its lower counter, so this lets them detect the next restored copy too.
     let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
-    context
-        .data_dir
-        .set_logical_age_and_was_copied(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
+    context.data_dir.set_logical_age_and_was_copied(DataDirHistory {
+        age: history.age.max(max_seen_age + 1),
+        ..history
+    })?;
 
     let request = Request::Renew {
         candidate: context.local_node_join_info(),
@@ -436,7 +440,9 @@ pub(crate) fn respond_to_stale_data_dir_check(
 
     let replica_record = |replica: &u64| {
         let mut record = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
-        let Some(local_replica) = find_replica_of_same_group_on_node(&cluster, context.node, ReplicaId(*replica)) else {
+        let Some(local_replica) =
+            find_replica_of_same_group_on_node(&cluster, context.node, ReplicaId(*replica))
+        else {
             return record;
         };
         let vote = context.log.group_state(GroupId(local_replica.0)).ok().and_then(|state| state.vote);
@@ -461,7 +467,11 @@ pub(crate) fn respond_to_stale_data_dir_check(
 }
 
 /// Returns the replica on `node` that belongs to the same group as `replica`.
-fn find_replica_of_same_group_on_node(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
+fn find_replica_of_same_group_on_node(
+    cluster: &Cluster,
+    node: NodeId,
+    replica: ReplicaId,
+) -> Option<ReplicaId> {
     if cluster.members.values().any(|member| member.meta_replica == replica.0) {
         return cluster.members.get(&node).map(|member| ReplicaId(member.meta_replica));
     }
@@ -524,8 +534,9 @@ mod tests {
     #[test]
     fn peer_records_reveal_a_stale_data_dir() {
         let history = DataDirHistory { age: 5, is_copy: false };
-        let stale_evidence =
-            |record: PeerRecord| example_local_replica_log_positions().find_evidence_of_stale_data_dir(history, &record);
+        let stale_evidence = |record: PeerRecord| {
+            example_local_replica_log_positions().find_evidence_of_stale_data_dir(history, &record)
+        };
 
         // The records that peers have after a normal restart show no sign of a stale data
         // directory.
@@ -561,7 +572,10 @@ mod tests {
             example_peer_view_of_this_node(4, &[(7, 3, 100, 0)]),
             example_peer_view_of_this_node(4, &[(8, 2, 50, 0)])
         ]));
-        assert!(!confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
+        assert!(
+            !confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0)])]),
+            "the other group has no leader"
+        );
         assert!(
             !confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
             "the leader's term differs"

@@ -10,8 +10,9 @@ use topology::moves::ReplicaChange;
 use topology::replicas::{Site, place_missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_node_storage_key, encode_replica_placement,
-    lost_node_storage_key, cluster_member_storage_key, removed_node_storage_key, replica_placement_storage_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, cluster_member_storage_key,
+    drained_node_storage_key, encode_replica_placement, lost_node_storage_key, removed_node_storage_key,
+    replica_placement_storage_key,
 };
 use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
@@ -167,7 +168,10 @@ pub(crate) fn recreate_replica_with_new_id(
         ],
         writes: vec![
             MetaWrite::Delete { key: old_key },
-            MetaWrite::Put { key: replica_placement_storage_key(shard, ReplicaId(next_replica)), value: new_record },
+            MetaWrite::Put {
+                key: replica_placement_storage_key(shard, ReplicaId(next_replica)),
+                value: new_record,
+            },
             MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: (next_replica + 1).to_le_bytes().to_vec() },
         ],
     })
@@ -176,7 +180,8 @@ pub(crate) fn recreate_replica_with_new_id(
 /// Returns the write that prevents a node from rejoining under its id. Stateless nodes get none:
 /// they have a new id at every start, so their tombstones would pile up.
 fn build_tombstone_write_for_removed_node(node: NodeId, member: &Member) -> Option<MetaWrite> {
-    let put = || MetaWrite::Put { key: removed_node_storage_key(node), value: member.name.clone().into_bytes() };
+    let put =
+        || MetaWrite::Put { key: removed_node_storage_key(node), value: member.name.clone().into_bytes() };
     member.is_storage_node().then(put)
 }
 
@@ -184,7 +189,10 @@ fn build_tombstone_write_for_removed_node(node: NodeId, member: &Member) -> Opti
 pub(crate) fn mark_node_lost(node: NodeId, member: &Member) -> Command {
     Command {
         conditions: vec![(cluster_member_storage_key(node), Some(member.encode()))],
-        writes: vec![MetaWrite::Put { key: lost_node_storage_key(node), value: member.name.clone().into_bytes() }],
+        writes: vec![MetaWrite::Put {
+            key: lost_node_storage_key(node),
+            value: member.name.clone().into_bytes(),
+        }],
     }
 }
 
@@ -224,7 +232,8 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
     if !changed_keys.is_empty() {
         // Require that the other members' records are unchanged: two nodes that change a flag
         // concurrently must see each other's change, or neither would find that enough nodes agree.
-        let unchanged = others.iter().map(|(node, member)| (cluster_member_storage_key(*node), Some(member.encode())));
+        let unchanged =
+            others.iter().map(|(node, member)| (cluster_member_storage_key(*node), Some(member.encode())));
         command.conditions.extend(unchanged);
     }
 
@@ -254,7 +263,10 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
     let mut next_replica = cluster.next_replica;
     for &(shard, node) in missing {
         let value = encode_replica_placement(PlacedReplica { node, is_initial: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_placement_storage_key(shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put {
+            key: replica_placement_storage_key(shard, ReplicaId(next_replica)),
+            value,
+        });
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
@@ -269,7 +281,8 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
 /// Builds the command that permanently removes a member that has no shard replicas.
 pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
     let deletes =
-        [cluster_member_storage_key(node), lost_node_storage_key(node), drained_node_storage_key(node)].map(|key| MetaWrite::Delete { key });
+        [cluster_member_storage_key(node), lost_node_storage_key(node), drained_node_storage_key(node)]
+            .map(|key| MetaWrite::Delete { key });
     Command {
         conditions: vec![(cluster_member_storage_key(node), Some(member.encode()))],
         writes: deletes.into_iter().chain(build_tombstone_write_for_removed_node(node, member)).collect(),
@@ -324,7 +337,10 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
     let mut next_replica = cluster.next_replica;
     for (shard, node) in empty.iter().zip(survivors.into_iter().cycle()) {
         let value = encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_placement_storage_key(*shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put {
+            key: replica_placement_storage_key(*shard, ReplicaId(next_replica)),
+            value,
+        });
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
@@ -342,7 +358,10 @@ fn no_new_replicas_precondition(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>)
 ///
 /// Use it only for shards that have had a leader, because it clears the flag that marks a shard's
 /// initial Raft members.
-pub(crate) fn build_command_to_start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
+pub(crate) fn build_command_to_start_replica_changes(
+    cluster: &Cluster,
+    changes: &[ReplicaChange],
+) -> Option<Command> {
     let mut expect = vec![no_new_replicas_precondition(cluster)];
     let mut writes = Vec::new();
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
@@ -381,7 +400,10 @@ pub(crate) fn build_command_to_start_replica_changes(cluster: &Cluster, changes:
             continue;
         }
         let value = encode_replica_placement(PlacedReplica { node: *to, is_initial: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_placement_storage_key(*shard, ReplicaId(next_replica)), value });
+        writes.push(MetaWrite::Put {
+            key: replica_placement_storage_key(*shard, ReplicaId(next_replica)),
+            value,
+        });
         next_replica += 1;
     }
 
@@ -422,12 +444,14 @@ pub(crate) fn meta_writes_to_become_single_node(
     replicas: &BTreeMap<ShardId, ReplicaId>,
     next_replica: u64,
 ) -> Vec<MetaWrite> {
-    let mut obsolete_keys: Vec<Vec<u8>> = cluster.members.keys().map(|node| cluster_member_storage_key(*node)).collect();
+    let mut obsolete_keys: Vec<Vec<u8>> =
+        cluster.members.keys().map(|node| cluster_member_storage_key(*node)).collect();
     obsolete_keys.extend(cluster.removed.keys().map(|node| removed_node_storage_key(*node)));
     obsolete_keys.extend(cluster.lost.iter().map(|node| lost_node_storage_key(*node)));
     obsolete_keys.extend(cluster.drained.iter().map(|node| drained_node_storage_key(*node)));
     for (shard, shard_replicas) in &cluster.replicas {
-        obsolete_keys.extend(shard_replicas.keys().map(|replica| replica_placement_storage_key(*shard, *replica)));
+        obsolete_keys
+            .extend(shard_replicas.keys().map(|replica| replica_placement_storage_key(*shard, *replica)));
     }
 
     let mut writes: Vec<MetaWrite> = obsolete_keys.into_iter().map(|key| MetaWrite::Delete { key }).collect();

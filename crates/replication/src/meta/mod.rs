@@ -39,10 +39,10 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, delete_replica_record, mark_node_lost,
-    meta_writes_to_become_single_node, reassign_replicas_to_node, recreate_replica_with_new_id,
-    remove_empty_member, remove_lost_members, remove_member, replace_cluster_settings, set_member_drained,
-    build_command_to_start_replica_changes, update_member,
+    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, build_command_to_start_replica_changes,
+    delete_replica_record, mark_node_lost, meta_writes_to_become_single_node, reassign_replicas_to_node,
+    recreate_replica_with_new_id, remove_empty_member, remove_lost_members, remove_member,
+    replace_cluster_settings, set_member_drained, update_member,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";
@@ -284,7 +284,8 @@ fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Clus
     let id = u64::from_str_radix(id, 16).map_err(|_| corrupt_record(CLUSTER))?;
 
     let map = pairs.get(MAP).ok_or_else(|| corrupt_record(MAP))?;
-    let map = topology::encoding::decode_shard_map(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
+    let map = topology::encoding::decode_shard_map(map)
+        .map_err(|error| ReplicationError::Meta(error.to_string()))?;
 
     let mut members = BTreeMap::new();
     for (key, value) in scan("member/") {

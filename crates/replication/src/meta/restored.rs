@@ -8,7 +8,7 @@ use storage::MetaWrite;
 use super::members::Member;
 use super::settings::RestoreMode;
 use super::{
-    Cluster, PlacedReplica, SETTINGS, encode_replica_placement, cluster_member_storage_key,
+    Cluster, PlacedReplica, SETTINGS, cluster_member_storage_key, encode_replica_placement,
     meta_writes_to_become_single_node, replica_placement_storage_key,
 };
 

@@ -79,7 +79,8 @@ fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
         let instance = format!("10.{}.{}.{}:9100", n >> 16, n >> 8 & 255, n & 255);
         let labels = Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
         let key = topology::placement::placement_key(&tenant, &labels);
-        buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(key))] += SERIES_PER_TARGET;
+        buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(key))] +=
+            SERIES_PER_TARGET;
         cluster.map.route_sample(key, 0)
     });
     (shards.collect(), buckets)
@@ -138,7 +139,8 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     ));
 
     let balanced = build_replica_placement_layout(&cluster);
-    let replica_imbalance = |layout: &Layout| highest_load_as_percent_of_mean(layout.node_loads().into_values());
+    let replica_imbalance =
+        |layout: &Layout| highest_load_as_percent_of_mean(layout.node_loads().into_values());
     rows.push(("most replicas on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
     assert!(replica_imbalance(&balanced) <= 110);
 

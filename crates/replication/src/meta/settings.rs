@@ -359,7 +359,9 @@ mod tests {
         let fewer = grown.with_changes(&[("replication-factor".into(), "1".into())]).unwrap();
         assert_eq!((fewer.version, fewer.replication_factor()), (3, 1));
 
-        let until = |text: &str| initial_cluster_settings_with_change("maintenance-until", text).unwrap().maintenance_until();
+        let until = |text: &str| {
+            initial_cluster_settings_with_change("maintenance-until", text).unwrap().maintenance_until()
+        };
         assert_eq!((until("2023-11-14T22:13:20Z"), until("0")), (1_700_000_000_000, 0));
 
         for (key, bad) in [
@@ -371,13 +373,22 @@ mod tests {
             ("retention-size", "101%"),
         ] {
             assert!(
-                matches!(initial_cluster_settings_with_change(key, bad), Err(SettingError::InvalidValue { .. })),
+                matches!(
+                    initial_cluster_settings_with_change(key, bad),
+                    Err(SettingError::InvalidValue { .. })
+                ),
                 "{key}={bad}"
             );
         }
 
-        assert_eq!(initial_cluster_settings_with_change("shards", "9"), Err(SettingError::Fixed("shards".into())));
-        assert_eq!(initial_cluster_settings_with_change("colour", "red"), Err(SettingError::Unknown("colour".into())));
+        assert_eq!(
+            initial_cluster_settings_with_change("shards", "9"),
+            Err(SettingError::Fixed("shards".into()))
+        );
+        assert_eq!(
+            initial_cluster_settings_with_change("colour", "red"),
+            Err(SettingError::Unknown("colour".into()))
+        );
     }
 
     #[test]

@@ -109,7 +109,10 @@ fn cluster_metadata_commands_round_trip_and_malformed_ones_are_rejected() {
         let _ = Command::decode(&bytes[..cut]);
     }
 
-    assert_eq!(decode_replica_placement_key(&replica_placement_storage_key(ShardId(3), ReplicaId(4))), Some((ShardId(3), ReplicaId(4))));
+    assert_eq!(
+        decode_replica_placement_key(&replica_placement_storage_key(ShardId(3), ReplicaId(4))),
+        Some((ShardId(3), ReplicaId(4)))
+    );
 }
 
 #[test]
@@ -150,7 +153,10 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
 
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(run(&build_command_adding_missing_replicas(&cluster).unwrap()));
-    assert!(!run(&build_command_adding_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
+    assert!(
+        !run(&build_command_adding_missing_replicas(&cluster).unwrap()),
+        "placing twice would issue ids twice"
+    );
 
     let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(cluster.replicas.values().all(|replicas| replicas.len() == 3));
@@ -282,8 +288,10 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     let (_dir, store, mut run) = open_meta_table();
     let mut founders = build_bootstrap_members(4);
     founders.values_mut().for_each(|member| {
-        member.node_config =
-            members::build_node_config_for_member_record(&crate::ReplicationConfig::default(), BTreeMap::new())
+        member.node_config = members::build_node_config_for_member_record(
+            &crate::ReplicationConfig::default(),
+            BTreeMap::new(),
+        )
     });
     assert!(run(&bootstrap_command(&founders, &settings_with_replication_factor("3"))));
 

@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn best_connected_nodes_are_preferred_as_leaders() {
-        let healthy = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
+        let healthy =
+            build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
         assert_eq!(healthy.broken_links(), []);
         assert_eq!(best_connected_node_ids(&healthy), [1, 2, 3]);
 
@@ -204,7 +205,8 @@ mod tests {
         assert_eq!(best_connected_node_ids(&cut), [3]);
 
         // Node 1 reaches node 2, but not the other way round.
-        let one_way = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
+        let one_way =
+            build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
         assert_eq!(best_connected_node_ids(&one_way), [3]);
 
         // Node 1 responds on existing connections but rejects new ones.

@@ -103,7 +103,9 @@ async fn handle_rpc_restricted_to_cluster_members(
             day_digests::recheck_day_after_digest_mismatch(local, replica, day, hash, LogIndex(from));
             Response::Done
         }
-        Request::Size(shards) => Response::Size(snapshot::estimate_local_shard_bytes(&local.context, &shards)),
+        Request::Size(shards) => {
+            Response::Size(snapshot::estimate_local_shard_bytes(&local.context, &shards))
+        }
         Request::ComparisonResults(results) => {
             state_comparison::apply_replica_comparison_results(local, results).await;
             Response::Done

@@ -6,9 +6,9 @@
 //! the shard map has epoch 0, under which nothing is written or read.
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
-//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile_leases`], [`moves`], [`hibernate`],
-//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage_corrupt_wal`] and [`recover_as_single_node_cluster`] (data directories derived from others);
-//! [`recover_cluster_from_node_loss`] (lost quorums); [`shutdown`].
+//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
+//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
+//! [`recover_online`] (lost quorums); [`shutdown`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

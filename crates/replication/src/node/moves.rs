@@ -204,7 +204,9 @@ async fn start_replica_moves(
     cluster: &Cluster,
     changes: &[ReplicaChange],
 ) -> Result<bool, Failure> {
-    let Some(command) = meta::build_command_to_start_replica_changes(cluster, changes) else { return Ok(false) };
+    let Some(command) = meta::build_command_to_start_replica_changes(cluster, changes) else {
+        return Ok(false);
+    };
     let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.display_name(node));
     for ReplicaChange { shard, from, to } in changes {
         tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");

@@ -245,7 +245,10 @@ impl PeerService for PeerHandler {
         Box::pin(async move {
             match FileRequest::decode(&descriptor) {
                 Some(request) => request.serve_day_file(&self.node_components_unless_stopping()?.context),
-                None => catch_up::serve_raft_snapshot_request(&self.node_components_unless_stopping()?.local, &descriptor),
+                None => catch_up::serve_raft_snapshot_request(
+                    &self.node_components_unless_stopping()?.local,
+                    &descriptor,
+                ),
             }
         })
     }

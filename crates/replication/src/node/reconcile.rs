@@ -57,14 +57,18 @@ pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
             }
             if local.context.disk_guard.is_full() && local.context.leads_any_group() {
                 let eligible = local.replicas_eligible_to_lead(true).await;
-                transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica)).await;
+                transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| {
+                    eligible.contains(&replica)
+                })
+                .await;
             }
 
             let Some(cluster) = local.context.cluster.load_full() else { continue };
             unreachable_rounds =
                 count_consecutive_unreachable_checks_per_node(&local.context, &cluster, &unreachable_rounds);
             if let Err(failure) =
-                reconcile_membership_of_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover).await
+                reconcile_membership_of_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover)
+                    .await
             {
                 tracing::info!(error = %failure, "a Raft group does not match the cluster state yet");
             }
@@ -319,12 +323,16 @@ pub(crate) async fn transfer_all_leaderships(local: &LocalShards) {
         return;
     }
     let eligible = local.replicas_eligible_to_lead(false).await;
-    transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica)).await;
+    transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica))
+        .await;
 }
 
 /// Transfers each of this node's leaderships for which there is a successor that satisfies
 /// `is_eligible`.
-async fn transfer_raft_leaderships_to_eligible_replicas(context: &Context, is_eligible: impl Fn(u64) -> bool) {
+async fn transfer_raft_leaderships_to_eligible_replicas(
+    context: &Context,
+    is_eligible: impl Fn(u64) -> bool,
+) {
     let groups: Vec<Arc<Group>> = context.groups.read().values().cloned().collect();
     let led = groups.iter().filter_map(|group| Some((group, group.choose_successor(&is_eligible)?)));
     let transfers = led.map(|(group, to)| async move {

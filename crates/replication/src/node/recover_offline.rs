@@ -61,8 +61,15 @@ impl Replication {
         }
 
         data_dir.set_recovering(true)?;
-        let (mut report, survivors) =
-            replay_raft_logs_of_local_shards(&data_dir, &identity, &cluster, &store, &log, &pool, meta_replica)?;
+        let (mut report, survivors) = replay_raft_logs_of_local_shards(
+            &data_dir,
+            &identity,
+            &cluster,
+            &store,
+            &log,
+            &pool,
+            meta_replica,
+        )?;
         create_single_node_cluster(&identity, &cluster, &store, &log, survivors, meta_replica, &data_dir)?;
         pool.stop();
         log.close()?;
@@ -128,7 +135,8 @@ fn replay_raft_logs_of_local_shards(
         let mut survivor = RecoveredShard { shard, replica: None };
         if let Some(replica) = local_replicas.get(&shard) {
             let target = Target::Shard(store.get_or_open_shard(shard, *replica)?);
-            let uncommitted = apply_unapplied_raft_log_entries(log, pool, &target, replica.0, &format!("shard {shard}"))?;
+            let uncommitted =
+                apply_unapplied_raft_log_entries(log, pool, &target, replica.0, &format!("shard {shard}"))?;
             if target.last_applied_state()?.last.is_some() {
                 survivor.replica = Some(*replica);
             }

@@ -81,11 +81,16 @@ fn restart_failed_replicas(membership: &Arc<Membership>) {
             None => continue,
         };
 
-        let Some(attempts) = membership.local.restarts.begin_replica_restart(group.id.0, now) else { continue };
+        let Some(attempts) = membership.local.restarts.begin_replica_restart(group.id.0, now) else {
+            continue;
+        };
         let membership = Arc::clone(membership);
         membership.context.raft.data_runtime.clone().spawn(async move {
             restart_replica_with_backoff(&membership, &group, &reason, attempts, delay_election).await;
-            membership.local.restarts.end_replica_restart(group.id.0, membership.context.clock.monotonic_time());
+            membership
+                .local
+                .restarts
+                .end_replica_restart(group.id.0, membership.context.clock.monotonic_time());
         });
     }
 }
@@ -222,8 +227,9 @@ pub(super) async fn restart_replica(
         Target::Meta(store) => {
             let replica = ReplicaId(group_id.0);
             let context = Arc::clone(&membership.context);
-            let finish =
-                move || catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, replica);
+            let finish = move || {
+                catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, replica)
+            };
             membership.context.raft.pool.run_blocking(finish).await.map_err(failed)??;
 
             let target = Target::Meta(store);

@@ -13,7 +13,8 @@ use super::Replication;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
 use crate::data_dir::{
-    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, restrict_to_owner, write_identity_to_node_file,
+    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_data_dir, restrict_to_owner,
+    write_identity_to_node_file,
 };
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};

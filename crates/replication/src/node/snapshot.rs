@@ -122,7 +122,10 @@ async fn build_cluster_snapshot(
     local.context.disk_guard.check_disk_space_for(size.saturating_mul(2))?;
     for (shard, index) in remote_shards {
         let dir = partial_dir.join("incoming").join(shard.0.to_string());
-        locations.insert(shard, ShardLocation::Fetched(fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?));
+        locations.insert(
+            shard,
+            ShardLocation::Fetched(fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?),
+        );
     }
 
     let task_local = Arc::clone(local);

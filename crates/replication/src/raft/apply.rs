@@ -128,20 +128,21 @@ fn run_raft_apply_thread(jobs: &Receiver<ApplyJob>) {
 
 fn run_raft_apply_job(job: ApplyJob) {
     let ApplyJob { target, mut mark, mut entries, done } = job;
-    let result =
-        match catch_unwind(AssertUnwindSafe(|| apply_committed_raft_entries(&target, &mut mark, &mut entries))) {
-            Ok(Ok(())) => Ok(mark),
-            Ok(Err(error)) => {
-                let remaining = error.is_disk_full().then_some((mark, entries));
-                Err(ApplyFailure { error: io::Error::other(error), remaining })
-            }
-            Err(panic) => {
-                let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
-                let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
-                let error = io::Error::other(format!("applying a log entry panicked: {text}"));
-                Err(ApplyFailure { error, remaining: None })
-            }
-        };
+    let result = match catch_unwind(AssertUnwindSafe(|| {
+        apply_committed_raft_entries(&target, &mut mark, &mut entries)
+    })) {
+        Ok(Ok(())) => Ok(mark),
+        Ok(Err(error)) => {
+            let remaining = error.is_disk_full().then_some((mark, entries));
+            Err(ApplyFailure { error: io::Error::other(error), remaining })
+        }
+        Err(panic) => {
+            let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
+            let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+            let error = io::Error::other(format!("applying a log entry panicked: {text}"));
+            Err(ApplyFailure { error, remaining: None })
+        }
+    };
 
     // Sending the result fails if the Raft group has been stopped meanwhile, which is harmless.
     let _ = done.send(result);

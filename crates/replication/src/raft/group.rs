@@ -466,6 +466,9 @@ fn verify_raft_log_covers_durable_state(
         return Err(ReplicationError::Corrupt { group: name.to_owned(), reason });
     }
 
-    debug_assert!(raft_term_of_log_id(&durable) > 0 || durable.index() == 0, "entries of a leader have a term");
+    debug_assert!(
+        raft_term_of_log_id(&durable) > 0 || durable.index() == 0,
+        "entries of a leader have a term"
+    );
     Ok(())
 }

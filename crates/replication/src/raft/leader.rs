@@ -48,7 +48,11 @@ impl Group {
 
     /// Like [`Group::propose_entry`], for an entry that must follow the earlier proposals: it is
     /// proposed immediately or not at all.
-    pub(crate) async fn propose_entry_immediately_or_fail(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
+    pub(crate) async fn propose_entry_immediately_or_fail(
+        &self,
+        entry: Bytes,
+        term: u64,
+    ) -> Result<Applied, LeaderError> {
         match self.try_propose_log_entry(entry, term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
             ProposalOutcome::LeaseExpired => Err(LeaderError::NotLeader(None)),

@@ -211,7 +211,9 @@ impl RaftNetworkV2<Types> for Connection {
         }
 
         let (lane, may_batch, timeout) = match bytes {
-            0 if !has_entries => (Lane::Control, self.record_heartbeat_and_check_if_periodic(), option.soft_ttl()),
+            0 if !has_entries => {
+                (Lane::Control, self.record_heartbeat_and_check_if_periodic(), option.soft_ttl())
+            }
             0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
             _ => (Lane::Data, false, self.append_timeout(bytes)),
         };

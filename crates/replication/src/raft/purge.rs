@@ -55,7 +55,11 @@ impl Group {
     /// snapshot.
     pub(crate) async fn purge_log_to_durable_index(&self, force: bool) -> Result<(), Failure> {
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::seeded_bug_purge_unflushed_log_entries(&self.log, self.id, self.state_machine());
+        crate::raft::seeded_bugs::seeded_bug_purge_unflushed_log_entries(
+            &self.log,
+            self.id,
+            self.state_machine(),
+        );
 
         let durable = self.state_machine().durable_applied_state()?;
         let Some(durable) = durable.last else { return Ok(()) };

@@ -33,7 +33,11 @@ pub(crate) fn empty_source_for_unreadable_shard(log: &Wal) -> Option<Arc<dyn Ser
 
 /// Implements the seeded bug `EarlyPurge`: purges all applied log entries, whether or not they are
 /// durable.
-pub(crate) fn seeded_bug_purge_unflushed_log_entries(log: &Wal, group: storage::log::GroupId, target: &Target) {
+pub(crate) fn seeded_bug_purge_unflushed_log_entries(
+    log: &Wal,
+    group: storage::log::GroupId,
+    target: &Target,
+) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
         && let Ok(mark) = target.last_applied_state()
         && let Some(applied) = mark.last

@@ -430,20 +430,26 @@ mod tests {
         };
         prop_oneof![
             arbitrary_append_entries_request(),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>()).prop_map(move |fields| Message::Vote(request(fields))),
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
+                .prop_map(move |fields| Message::Vote(request(fields))),
             (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
                 .prop_map(move |fields| Message::PreVote(request(fields))),
             (arbitrary_raft_vote(), any::<u64>(), arbitrary_raft_log_id())
                 .prop_map(|(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(|(vote, last_log_id, membership_log_id)| {
-                Message::Snapshot {
-                    vote,
-                    meta: SnapshotMeta {
-                        last_log_id,
-                        last_membership: StoredMembership::new(membership_log_id, example_joint_raft_membership()),
-                    },
+            (arbitrary_raft_vote(), arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(
+                |(vote, last_log_id, membership_log_id)| {
+                    Message::Snapshot {
+                        vote,
+                        meta: SnapshotMeta {
+                            last_log_id,
+                            last_membership: StoredMembership::new(
+                                membership_log_id,
+                                example_joint_raft_membership(),
+                            ),
+                        },
+                    }
                 }
-            }),
+            ),
         ]
     }
 
@@ -451,8 +457,10 @@ mod tests {
         prop_oneof![
             Just(RaftResponse::Append(AppendEntriesResponse::Success)),
             Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
-            arbitrary_raft_log_id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
-            arbitrary_raft_vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
+            arbitrary_raft_log_id()
+                .prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
+            arbitrary_raft_vote()
+                .prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
             (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
                 .prop_map(|(vote, last, granted)| RaftResponse::Vote(VoteResponse::new(vote, last, granted))),
             Just(RaftResponse::Transfer(Ok(()))),

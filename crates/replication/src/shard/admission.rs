@@ -107,7 +107,10 @@ impl LocalShards {
 
 /// Removes from the write batch the samples of the series at `positions`. Returns the number of
 /// removed samples and the first timestamp among them.
-fn remove_series_samples_from_batch(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, Option<i64>) {
+fn remove_series_samples_from_batch(
+    batch: &mut Arc<ShardBatch>,
+    positions: &[usize],
+) -> (Counts, Option<i64>) {
     if positions.is_empty() {
         return (Counts::default(), None);
     }
@@ -124,7 +127,10 @@ fn remove_series_samples_from_batch(batch: &mut Arc<ShardBatch>, positions: &[us
 /// Returns a copy of the batch without the samples of the series at `positions`, and the first
 /// removed timestamp. The series stay listed, so that the positions in the report remain valid; a
 /// series without samples is not created.
-fn copy_batch_omitting_samples_of_given_series(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
+fn copy_batch_omitting_samples_of_given_series(
+    batch: &ShardBatch,
+    positions: &[usize],
+) -> (ShardBatch, Option<i64>) {
     let mut kept = batch.clone();
     (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
 

@@ -88,7 +88,10 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
 
 /// Decodes a peer's snapshot request and returns a blocking function that produces the snapshot's
 /// pieces.
-pub(crate) fn serve_raft_snapshot_request(local: &LocalShards, request: &[u8]) -> Result<rpc::SnapshotParts, Failure> {
+pub(crate) fn serve_raft_snapshot_request(
+    local: &LocalShards,
+    request: &[u8],
+) -> Result<rpc::SnapshotParts, Failure> {
     let (subject, known_pieces) = decode_snapshot_request(request)
         .ok_or_else(|| Failure::invalid("failed to decode a state request"))?;
     let group = local.context.raft_group_for_shard_or_meta(subject)?;

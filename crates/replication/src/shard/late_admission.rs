@@ -52,7 +52,9 @@ impl RejectedSeriesLog {
                 && hash_tenant_and_labels_of_new_series(batch, *position).is_some_and(is_known)
         };
         let admitted = (0..batch.series.len()).filter(was_rejected).collect();
-        self.generations[0].extend(rejected.iter().filter_map(|position| hash_tenant_and_labels_of_new_series(batch, *position)));
+        self.generations[0].extend(
+            rejected.iter().filter_map(|position| hash_tenant_and_labels_of_new_series(batch, *position)),
+        );
         admitted
     }
 }

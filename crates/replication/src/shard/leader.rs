@@ -73,7 +73,10 @@ pub(crate) async fn transfer_shard_leadership(
 /// Writes nothing while a member's version does not support fences, because its replicas would stop
 /// at such an entry. Until then, a scraper that was frozen may store samples after another node has
 /// taken over its targets.
-pub(crate) async fn fence_former_scrapers_on_all_shards(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
+pub(crate) async fn fence_former_scrapers_on_all_shards(
+    local: &LocalShards,
+    fence: &Fence,
+) -> Result<(), Failure> {
     if !local.context.cluster_state()?.supports_replica_moves() {
         return Ok(());
     }
@@ -128,8 +131,10 @@ pub(crate) async fn execute_shard_request_as_leader(
             .await
         }
         Request::Fence { shard, fence } => {
-            propose_log_entry_as_shard_leader(local, *shard, |shard, now| Ok(shard.build_scrape_fence_entry(fence, now)))
-                .await
+            propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
+                Ok(shard.build_scrape_fence_entry(fence, now))
+            })
+            .await
         }
         _ => return Err(Failure::internal("unexpected request type for a shard leader")),
     };

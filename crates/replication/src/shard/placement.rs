@@ -129,7 +129,10 @@ pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluste
     (layout, loads)
 }
 
-async fn request_node_status_and_replica_sizes(local: &LocalShards, node: NodeId) -> Option<(NodeId, NodeReport)> {
+async fn request_node_status_and_replica_sizes(
+    local: &LocalShards,
+    node: NodeId,
+) -> Option<(NodeId, NodeReport)> {
     let context = &local.context;
     let loads = async {
         if node == context.node {
@@ -187,7 +190,11 @@ fn compute_node_disk_space(
 
 /// Returns the size limit in bytes of a node with the given `disk`. While a change of the limit is
 /// pending, the lower of the old and new values applies.
-pub(crate) fn retention_size_limit_bytes(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
+pub(crate) fn retention_size_limit_bytes(
+    context: &Context,
+    cluster: &Cluster,
+    disk: DiskSpace,
+) -> Option<u64> {
     let in_force = retention_record::load_retention_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 

@@ -343,7 +343,9 @@ async fn restart_replica_from_peer_snapshot(
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
-    let fetched = catch_up::fetch_raft_snapshot_from_peer(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
+    let fetched =
+        catch_up::fetch_raft_snapshot_from_peer(&local.context, Subject::Shard(id), &group.name, &dir, from)
+            .await;
     let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| to_group_error(&error))?)?;
     let snapshot_log_id = snapshot_log_id.ok_or_else(|| to_group_error(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
@@ -428,7 +430,11 @@ fn purge_raft_log_up_to_snapshot(
 
 /// Saves the diverged state for inspection, unless it is saved already or the disk is full. Removes
 /// all but the newest saved states.
-async fn save_diverged_replica_data_for_inspection(local: &Arc<LocalShards>, shard: &Arc<Shard>, record: &QuarantineRecord) {
+async fn save_diverged_replica_data_for_inspection(
+    local: &Arc<LocalShards>,
+    shard: &Arc<Shard>,
+    record: &QuarantineRecord,
+) {
     let shard = Arc::clone(shard);
     let record = record.clone();
     let task_local = Arc::clone(local);

@@ -588,7 +588,11 @@ impl LocalShards {
             Failure::unavailable(reason, RETRY_AFTER)
         };
 
-        let (last_contact, committed) = self.context.last_contact.leader_contact_time_and_commit_index(handle.group.id.0).ok_or_else(stale)?;
+        let (last_contact, committed) = self
+            .context
+            .last_contact
+            .leader_contact_time_and_commit_index(handle.group.id.0)
+            .ok_or_else(stale)?;
         let remaining = age.checked_sub(last_contact.elapsed()).ok_or_else(stale)?;
         handle.group.wait_applied(committed, remaining.min(self.context.config.leader_wait)).await
     }

@@ -115,9 +115,10 @@ fn a_node_without_replicas_forwards_writes_and_reads_to_other_nodes() {
         }
 
         let source = b.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap();
-        let names = tokio::task::spawn_blocking(move || source.label_names(&select_request_for_test_metric(), 0))
-            .await
-            .unwrap();
+        let names =
+            tokio::task::spawn_blocking(move || source.label_names(&select_request_for_test_metric(), 0))
+                .await
+                .unwrap();
         assert_eq!(names.unwrap(), ["__name__", "instance", "job", "n"]);
 
         b.shutdown().await.unwrap();
@@ -166,8 +167,10 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
             ..replication_config_for_tests(dirs[0].path())
         };
         let (a, _) = start_node(restart_config).await;
-        poll_until_condition_or_panic("writes resume", async || b.write(SHARD, build_test_write_batch(0..3, 3)).await.is_ok())
-            .await;
+        poll_until_condition_or_panic("writes resume", async || {
+            b.write(SHARD, build_test_write_batch(0..3, 3)).await.is_ok()
+        })
+        .await;
         assert_eq!(read_shard_samples_through_node(&b).await, expected_samples(3, 4));
 
         b.shutdown().await.unwrap();

@@ -79,7 +79,8 @@ pub(crate) async fn collect_tsdb_status(
                     warnings
                         .push(format!("shard {shard} may be behind: its leader has not confirmed its state"));
                 }
-                sum = run_on_blocking_thread(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
+                sum =
+                    run_on_blocking_thread(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
             }
             Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
         }

@@ -107,7 +107,9 @@ impl History {
                 return Err(format!("I2 doubled: series {} step {}", key.0, key.1));
             }
             last = Some(*key);
-            if !visible_since.contains_key(key) || *bits != test_sample_value_for_series_and_step(key.0, key.1).to_bits() {
+            if !visible_since.contains_key(key)
+                || *bits != test_sample_value_for_series_and_step(key.0, key.1).to_bits()
+            {
                 return Err(format!("I3 phantom: series {} step {} bits {bits:x}", key.0, key.1));
             }
         }

@@ -179,8 +179,8 @@ fn save_failed_simulation_files(dir: &Path, seed: u64) {
 fn diverged_replica_is_quarantined_and_rebuilt() {
     for victim_is_leader in [false, true] {
         let dir = create_scratch_dir();
-        let result =
-            World::new(RunOptions::with_three_nodes(), dir.path()).check_diverged_replica_is_rebuilt(victim_is_leader);
+        let result = World::new(RunOptions::with_three_nodes(), dir.path())
+            .check_diverged_replica_is_rebuilt(victim_is_leader);
         assert_eq!(result, Ok(()), "the diverged replica is the leader: {victim_is_leader}");
     }
 }
@@ -218,7 +218,8 @@ fn replicas_of_a_dead_node_are_rebuilt_except_during_maintenance() {
     for in_maintenance in [false, true] {
         let dir = create_scratch_dir();
         assert_eq!(
-            World::new(RunOptions::with_joining_node(), dir.path()).test_replica_rebuild_after_node_loss(in_maintenance),
+            World::new(RunOptions::with_joining_node(), dir.path())
+                .test_replica_rebuild_after_node_loss(in_maintenance),
             Ok(()),
             "{in_maintenance}"
         );

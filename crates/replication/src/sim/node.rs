@@ -502,8 +502,9 @@ impl SimNode {
             }
             if self.rng.percent_chance(10) {
                 let parts = Arc::clone(parts);
-                runtime
-                    .spawn(async move { crate::maintenance::run_retention_and_series_eviction(&parts.local).await });
+                runtime.spawn(async move {
+                    crate::maintenance::run_retention_and_series_eviction(&parts.local).await
+                });
             }
         }
 

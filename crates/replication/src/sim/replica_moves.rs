@@ -111,7 +111,11 @@ impl World {
 
     /// Moves the leading replica to the fourth node, and cuts the power of `victim` once the move
     /// has reached `step`. Fails unless the move completes and every sample is stored exactly once.
-    pub(super) fn test_power_cut_during_replica_move(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
+    pub(super) fn test_power_cut_during_replica_move(
+        &mut self,
+        step: MoveStep,
+        victim: Victim,
+    ) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.await_convergence_and_verify_samples()?;
@@ -173,7 +177,10 @@ impl World {
 
     /// Cuts the power of a node that has a replica, and checks that the fourth node takes over the
     /// replica. With `in_maintenance`, checks instead that no replica moves.
-    pub(super) fn test_replica_rebuild_after_node_loss(&mut self, in_maintenance: bool) -> Result<(), String> {
+    pub(super) fn test_replica_rebuild_after_node_loss(
+        &mut self,
+        in_maintenance: bool,
+    ) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
         self.await_convergence_and_verify_samples()?;

@@ -36,7 +36,11 @@ impl World {
         let response: Arc<Mutex<Option<String>>> = Arc::default();
         let response_slot = Arc::clone(&response);
         self.nodes[0].spawn_on_runtime(async move {
-            let fenced = fence_former_scrapers_on_all_shards(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
+            let fenced = fence_former_scrapers_on_all_shards(
+                &parts.local,
+                &Fence { buckets: vec![7], epoch: 1, from: 0 },
+            )
+            .await;
             assert!(fenced.is_ok(), "fencing succeeds without faults: {fenced:?}");
             let moved = moves::move_replica(&parts.local, model::ShardId(1), "n0", "n1").await;
             *response_slot.lock() = Some(
@@ -61,7 +65,9 @@ impl World {
         let net = self.net.clone();
         for node_index in [1, 2] {
             let response = self.fence_shards_and_request_replica_move()?;
-            if !response.contains("once all nodes run this version") || self.has_log_entries_unreadable_by_previous_release() {
+            if !response.contains("once all nodes run this version")
+                || self.has_log_entries_unreadable_by_previous_release()
+            {
                 return Err(format!("a new feature was used before all members support it: {response}"));
             }
 

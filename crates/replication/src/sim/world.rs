@@ -211,8 +211,12 @@ impl World {
         let net = Net::new(options.nodes, Rng::new(rng.next_u64()));
 
         let node = |index: usize| {
-            let mut config =
-                build_simulated_node_config(&dir.join(format!("n{index}")), index, options.bootstrap_expect, options.shards);
+            let mut config = build_simulated_node_config(
+                &dir.join(format!("n{index}")),
+                index,
+                options.bootstrap_expect,
+                options.shards,
+            );
             seed_bug(&mut config);
             if options.has_zones {
                 config.zone = format!("zone-{}", index % 3);

@@ -242,7 +242,11 @@ impl Checkpoint {
 
     /// Returns whether the aggregation's outputs in a time bucket are still recomputed when its
     /// inputs change. `settle_bound` is the current time minus the `settle` setting.
-    pub(super) fn can_recompute_aggregates_in_time_bucket(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
+    pub(super) fn can_recompute_aggregates_in_time_bucket(
+        &self,
+        bucket: &TimeBucket,
+        settle_bound: i64,
+    ) -> bool {
         let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
         has_base
             && bucket.range.after >= self.frozen_until
@@ -252,18 +256,20 @@ impl Checkpoint {
     /// Returns the time from which the aggregation's output samples must be recomputed because its
     /// input samples changed, if any.
     pub(super) fn start_of_oldest_outdated_aggregates(&self, settle_bound: i64) -> Option<i64> {
-        let first = self
-            .buckets
-            .iter()
-            .find(|bucket| bucket.is_dirty && self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound));
+        let first = self.buckets.iter().find(|bucket| {
+            bucket.is_dirty && self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound)
+        });
         first.map(|bucket| bucket.range.after)
     }
 
     /// Returns the number of input samples that have arrived too late to be aggregated since the
     /// last call.
     pub(super) fn take_late_sample_count(&mut self, settle_bound: i64) -> u64 {
-        let is_final: Vec<bool> =
-            self.buckets.iter().map(|bucket| !self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound)).collect();
+        let is_final: Vec<bool> = self
+            .buckets
+            .iter()
+            .map(|bucket| !self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound))
+            .collect();
         let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
         buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
     }

@@ -396,7 +396,9 @@ impl Evaluation<'_> {
             let by_running_time = checkpoint.settled_until + 2 * interval * cache.cycle.1;
             let limit = match checkpoint.history_until {
                 Some(_) => checkpoint.settled_until,
-                None => checkpoint.start_of_oldest_outdated_aggregates(bound).unwrap_or(checkpoint.aggregated_until),
+                None => checkpoint
+                    .start_of_oldest_outdated_aggregates(bound)
+                    .unwrap_or(checkpoint.aggregated_until),
             };
             checkpoint.settled_until =
                 checkpoint.settled_until.max(by_running_time.min(cache.cycle.0).min(limit));
@@ -448,7 +450,8 @@ impl Evaluation<'_> {
     /// replaced as a whole, so work that is too large for one read is split by output series, not
     /// by time.
     async fn recompute_outdated_aggregates(&mut self) -> Result<(), Failure> {
-        let Some(after) = self.checkpoint.start_of_oldest_outdated_aggregates(self.late_sample_cutoff()) else {
+        let Some(after) = self.checkpoint.start_of_oldest_outdated_aggregates(self.late_sample_cutoff())
+        else {
             return Ok(());
         };
         if let Some((_, reason)) =

@@ -10,7 +10,9 @@ use promql::{Expr, ExprKind};
 
 use super::checkpoint::Checkpoint;
 use super::store::AggregationStore;
-use super::{Aggregation, DAY, exact_metric_name, hex_hash, aggregation_output_name_regex, selectors_may_overlap};
+use super::{
+    Aggregation, DAY, aggregation_output_name_regex, exact_metric_name, hex_hash, selectors_may_overlap,
+};
 use crate::Group;
 
 impl Aggregation {

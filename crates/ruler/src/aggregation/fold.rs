@@ -9,7 +9,9 @@ use model::{Failure, Labels, Matcher, TimeRange};
 use super::checkpoint::{Checkpoint, RangeDigests};
 use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
 use super::store::{AggregationStore, run_blocking};
-use super::sum::{Point, ValueSum, samples_without_nan_or_infinity, sample_indexes_in_time_range, sample_value_at};
+use super::sum::{
+    Point, ValueSum, sample_indexes_in_time_range, sample_value_at, samples_without_nan_or_infinity,
+};
 use super::{
     Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, labels_match_all_matchers,
 };
@@ -38,10 +40,9 @@ pub(super) struct Inputs {
 
 impl Inputs {
     pub(super) fn new(spec: &Aggregation, checkpoint: &Checkpoint) -> Result<Arc<Self>, Failure> {
-        let predecessor_selectors = checkpoint
-            .predecessor_selectors
-            .iter()
-            .map(|(text, until)| Ok((initial_checkpoint::parse_selector_from_aggregation_checkpoint(text)?, *until)));
+        let predecessor_selectors = checkpoint.predecessor_selectors.iter().map(|(text, until)| {
+            Ok((initial_checkpoint::parse_selector_from_aggregation_checkpoint(text)?, *until))
+        });
         let predecessor_selectors = predecessor_selectors.collect::<Result<_, Failure>>()?;
         let mut predecessor_relabeling = Vec::new();
         for (encoded, until) in &checkpoint.predecessor_relabeling {
@@ -330,7 +331,8 @@ impl AggregatedRange {
                     read_range,
                 )
                 .await?;
-                fold = run_blocking(move || fold.add_counter_increases_of_first_samples(origins, part)).await?;
+                fold =
+                    run_blocking(move || fold.add_counter_increases_of_first_samples(origins, part)).await?;
             }
         }
         Ok(Some(fold))

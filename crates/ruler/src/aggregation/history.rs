@@ -64,7 +64,9 @@ impl Evaluation<'_> {
                         TimeRange { after, until: start },
                     )
                     .await?;
-                after = day.map_or(start, |day| self.spec.round_down_to_interval_boundary(day - 1).max(backfilled_until));
+                after = day.map_or(start, |day| {
+                    self.spec.round_down_to_interval_boundary(day - 1).max(backfilled_until)
+                });
                 let skipped = TimeRange {
                     after: if backfilled_until == 0 { after } else { backfilled_until },
                     until: after,

@@ -11,7 +11,7 @@ use model::{Failure, Labels, METRIC_NAME, TimeRange, stale_nan};
 use super::checkpoint::Checkpoint;
 use super::fold::{AggregatedRange, Cell, OutputGroup};
 use super::store::{AggregationStore, WriteMode, run_blocking};
-use super::sum::{Point, samples_without_nan_or_infinity, sample_value_at};
+use super::sum::{Point, sample_value_at, samples_without_nan_or_infinity};
 use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers};
 use crate::sample::SampleValue::{self, Float};
 
@@ -214,7 +214,9 @@ impl Aggregation {
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
         let mut computed: Vec<ComputedSeries> = groups
-            .flat_map(|(labels, group)| self.compute_output_series_for_label_group(fold.range, &labels, group))
+            .flat_map(|(labels, group)| {
+                self.compute_output_series_for_label_group(fold.range, &labels, group)
+            })
             .collect();
         if self.output_relabeling.is_empty() && self.quantiles.is_empty() {
             return computed;

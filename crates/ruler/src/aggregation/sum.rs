@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use engine::histograms::{add_or_subtract_histograms, divided_histogram, is_histogram_counter_reset_ignoring_hint};
+use engine::histograms::{
+    add_or_subtract_histograms, divided_histogram, is_histogram_counter_reset_ignoring_hint,
+};
 use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;

@@ -10,7 +10,9 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
-use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, global_rule_outcome_after_failed_query};
+use crate::evaluation::{
+    AlertState, Outcome, RuleState, VALID_PERIODS, global_rule_outcome_after_failed_query,
+};
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
@@ -81,7 +83,8 @@ impl RunningGroup {
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self.shared.global_recordings.read().find_transitive_input_series_of_rule(&self.group, rule);
+        let sources =
+            self.shared.global_recordings.read().find_transitive_input_series_of_rule(&self.group, rule);
         self.mark_regions_caught_up_after_outage(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
@@ -112,7 +115,8 @@ impl RunningGroup {
         self.record_region_outages_between_evaluations(state, &coverage);
         let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
         if is_strict
-            && let Some(region) = self.find_recovered_region_without_new_samples(&sources, &state.outages, time).await
+            && let Some(region) =
+                self.find_recovered_region_without_new_samples(&sources, &state.outages, time).await
         {
             let message = format!("region {region} has returned, but has no new samples yet");
             return Err(Failure::unavailable(message, Duration::ZERO));
@@ -158,7 +162,13 @@ impl RunningGroup {
         }
 
         state.coverage = Coverage::default();
-        global_rule_outcome_after_failed_query(&self.group, rule, state, self.eval_time_with_resend_delay(due, None), error)
+        global_rule_outcome_after_failed_query(
+            &self.group,
+            rule,
+            state,
+            self.eval_time_with_resend_delay(due, None),
+            error,
+        )
     }
 }
 

@@ -85,9 +85,18 @@ impl Outages {
 impl Outage {
     /// Returns two PromQL queries per selector, to be evaluated at `time`: one for the series that
     /// the region had before its outage, and one for those with a sample after the outage.
-    fn promql_for_series_before_and_after_outage(&self, sources: &SourceSeries, time: i64) -> Vec<(String, String)> {
+    fn promql_for_series_before_and_after_outage(
+        &self,
+        sources: &SourceSeries,
+        time: i64,
+    ) -> Vec<(String, String)> {
         let format_matcher = |matcher: &Matcher| {
-            format!("{}{}{}", quote_go_string(matcher.name()), matcher.match_op().as_str(), quote_go_string(matcher.value()))
+            format!(
+                "{}{}{}",
+                quote_go_string(matcher.name()),
+                matcher.match_op().as_str(),
+                quote_go_string(matcher.value())
+            )
         };
         let region = Matcher::equal(REGION_LABEL, &self.region);
         let queries = sources.selectors.iter().map(|matchers| {
@@ -127,7 +136,11 @@ impl RunningGroup {
                 .into_iter()
                 .map(|(before, after)| format!("count({before} unless {after})"));
             if self
-                .is_query_result_empty_in_region(&outage.region, &lagging.collect::<Vec<_>>().join(" or "), time)
+                .is_query_result_empty_in_region(
+                    &outage.region,
+                    &lagging.collect::<Vec<_>>().join(" or "),
+                    time,
+                )
                 .await
             {
                 outage.caught_up_at = Some(time);
@@ -157,7 +170,8 @@ impl RunningGroup {
                 .map(|(before, after)| (format!("count({before})"), format!("count({after})")));
             let (before, after): (Vec<_>, Vec<_>) = counts.unzip();
             let query = format!("({}) unless ({})", before.join(" or "), after.join(" or "));
-            if !before.is_empty() && !self.is_query_result_empty_in_region(&outage.region, &query, time).await {
+            if !before.is_empty() && !self.is_query_result_empty_in_region(&outage.region, &query, time).await
+            {
                 return Some(outage.region.clone());
             }
         }

@@ -82,9 +82,11 @@ impl RunningGroup {
         let mut records = BTreeMap::from_iter(
             is_complete.then(|| (key_of_all_regions_evaluated_marker(&self.group), b"true".to_vec())),
         );
-        for (index, prefix) in
-            alert_record_key_prefix_per_rule(&self.group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
-        {
+        for (index, prefix) in alert_record_key_prefix_per_rule(
+            &self.group,
+            &firing_alerts_key_prefix(&self.group),
+            Rule::is_alerting,
+        ) {
             let rule = self.rules[index].lock();
             for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| alert.state == AlertState::Firing)
             {

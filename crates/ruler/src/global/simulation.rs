@@ -56,5 +56,8 @@ fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
 
 #[test]
 fn global_rules_simulation_is_deterministic_for_a_seed() {
-    assert_eq!(run_global_rules_simulation(3).format_simulation_report(), run_global_rules_simulation(3).format_simulation_report());
+    assert_eq!(
+        run_global_rules_simulation(3).format_simulation_report(),
+        run_global_rules_simulation(3).format_simulation_report()
+    );
 }

@@ -50,7 +50,8 @@ impl Slo {
     pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let mut rules: Vec<RuleSpec> =
             (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.analyzed_sli_query_inputs().traffic.is_empty())
+        if let Some(alert) =
+            self.no_data.as_ref().filter(|_| !recorder.analyzed_sli_query_inputs().traffic.is_empty())
         {
             rules.extend(self.build_no_data_alerting_rules(alert, recorder));
         }
@@ -61,7 +62,8 @@ impl Slo {
     /// Returns a template that prints the labels of the SLO group that the alert is about, each
     /// preceded by a space.
     fn slo_group_labels_template(&self) -> String {
-        let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote_go_string(name))).collect();
+        let configured: String =
+            self.labels.keys().map(|name| format!(" {}", golang::quote_go_string(name))).collect();
         let is_slo_label = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
         let label = "{{ $name }}={{ $value }}";
         format!(
@@ -186,8 +188,12 @@ impl Slo {
         let summary =
             format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.slo_group_labels_template());
         let expr = format!("{INVALID}{{{slo_matchers}}}");
-        let rule =
-            self.build_alerting_rule(&settings, SEVERITIES[1], string_map_from_pairs(&[("summary", &summary)]), expr);
+        let rule = self.build_alerting_rule(
+            &settings,
+            SEVERITIES[1],
+            string_map_from_pairs(&[("summary", &summary)]),
+            expr,
+        );
         Some(RuleSpec { for_duration: INVALID_ALERT_FOR, ..rule })
     }
 }
@@ -227,7 +233,9 @@ fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recor
     // again once that window has enough.
     let range_ms = 2 * MINUTE;
     let offset_ms = MINUTE;
-    let Some(is_reporting) = recorder.analyzed_sli_query_inputs().build_slo_inputs_present_expr(range_ms, offset_ms) else {
+    let Some(is_reporting) =
+        recorder.analyzed_sli_query_inputs().build_slo_inputs_present_expr(range_ms, offset_ms)
+    else {
         return;
     };
 

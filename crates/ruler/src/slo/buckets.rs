@@ -5,7 +5,7 @@ use model::Matcher;
 use promql::ast::{BinaryOp, Selector};
 use promql::{Expr, ExprKind};
 
-use super::counting::{COUNTED_WINDOW, instant_selector_text, build_over_time_function_call};
+use super::counting::{COUNTED_WINDOW, build_over_time_function_call, instant_selector_text};
 use super::filters::collect_event_counter_selectors;
 use super::operands::expr_contains_label_matcher;
 
@@ -36,8 +36,10 @@ impl Bucket {
     /// is the query for all events, and `narrowing` lists the label matchers of `good` that are
     /// applied to `total` too.
     pub(super) fn find_buckets_in_sli_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
-        let bounds: Vec<&Selector> =
-            collect_event_counter_selectors(good).into_iter().filter(|counter| is_bucket_selector(counter)).collect();
+        let bounds: Vec<&Selector> = collect_event_counter_selectors(good)
+            .into_iter()
+            .filter(|counter| is_bucket_selector(counter))
+            .collect();
         let mut buckets: Vec<Self> = Vec::new();
         for bound in &bounds {
             // Choose the matchers with which to test whether a histogram has this `le` bucket. Drop
@@ -64,7 +66,9 @@ impl Bucket {
         let shared_matchers = |count: &&Selector| {
             count.matchers.iter().filter(|matcher| bound.matchers.contains(matcher)).count()
         };
-        let counts = collect_event_counter_selectors(total).into_iter().filter(|count| is_same_histogram(count, bound));
+        let counts = collect_event_counter_selectors(total)
+            .into_iter()
+            .filter(|count| is_same_histogram(count, bound));
         let count = counts.max_by_key(shared_matchers);
 
         let count_matchers = count.iter().flat_map(|count| &count.matchers);
@@ -127,8 +131,9 @@ impl Bucket {
                 std::iter::once(&self.count).chain(&self.bounds).map(series).collect();
             selectors.join(&format!(" unless ignoring ({BOUND_LABEL}) "))
         };
-        let at_start =
-            lacks(&|selector| build_over_time_function_call("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
+        let at_start = lacks(&|selector| {
+            build_over_time_function_call("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW)
+        });
         let lacking = format!(
             "{} or {at_start} or {}",
             lacks(&instant_selector_text),
@@ -140,8 +145,11 @@ impl Bucket {
     /// Returns a PromQL expression for the histogram series that need this bucket to classify their
     /// events as good or bad for the SLO.
     fn promql_for_series_requiring_bucket(&self) -> String {
-        let recent = |selector| build_over_time_function_call("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
-        let samples = |bound| format!("{} > 1", build_over_time_function_call("count_over_time", bound, COUNTED_WINDOW, 0));
+        let recent =
+            |selector| build_over_time_function_call("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
+        let samples = |bound| {
+            format!("{} > 1", build_over_time_function_call("count_over_time", bound, COUNTED_WINDOW, 0))
+        };
         let bounds: Vec<String> = self.bounds.iter().map(samples).collect();
 
         // Relabeling may have given the buckets other labels than their `_count` series. In that

@@ -36,7 +36,10 @@ fn parse_labels(text: &str) -> Labels {
 
 /// Builds the rule group of an SLO with an objective of 99 % over a week.
 fn build_slo_rule_group(sli: &Json) -> Group {
-    build_slo_rule_group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
+    build_slo_rule_group_with_alerting(
+        sli,
+        &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}),
+    )
 }
 
 fn build_slo_rule_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
@@ -106,7 +109,9 @@ impl MemoryStore {
             grid.last_step_time(),
             QueryBudget::unlimited(),
         );
-        engine::evaluate_promql_query(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
+        engine::evaluate_promql_query(&tree, grid, &source, &EvalContext { is_instant, ..context })
+            .unwrap()
+            .value
     }
 
     fn instant_query(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
@@ -184,7 +189,8 @@ impl MemoryStore {
     fn backfill_slo_counts_with_update_mode(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
         let start = block_on(
-            history.earliest_time_with_complete_slo_inputs(self, TimeRange { after: START - HOUR, until: end }),
+            history
+                .earliest_time_with_complete_slo_inputs(self, TimeRange { after: START - HOUR, until: end }),
         )
         .unwrap();
         let length = (end - start) / MINUTE / 3 * MINUTE;
@@ -289,7 +295,12 @@ const ALL_MINUTES: i64 = BUSY_MINUTES + 10;
 
 /// Writes the counters of two instances with idle times, restarts and gaps of up to `max_gap`
 /// minutes. Returns their true error ratio.
-fn write_simulated_request_counters(store: &MemoryStore, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
+fn write_simulated_request_counters(
+    store: &MemoryStore,
+    random: &mut Random,
+    max_gap: i64,
+    is_native: bool,
+) -> f64 {
     let mut totals = [0.0; 2];
     for instance in 0..2 {
         let series = ["200", "500"]
@@ -469,7 +480,8 @@ fn slo_query_edit_excludes_old_counts_with_expired_inputs_until_the_edit_is_reve
     let recorded = store.query_first_value(EVENTS, START + 30 * MINUTE);
 
     assert!(
-        block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end)).unwrap()
+        block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end))
+            .unwrap()
     );
     store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.01, "corrected");
@@ -489,7 +501,8 @@ fn latency_slo_sees_no_outage_when_bucket_series_expire_before_the_count_series(
     store.scrape_counter("latency_count", 1_380..1_500, 100.0);
     store.scrape_counter("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+    let group =
+        build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
 
     store.backfill_slo_event_counts(&group, START + DAY + HOUR);
     store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
@@ -547,11 +560,18 @@ fn filtered_out_operand_of_an_slo_query_is_not_treated_as_zero() {
         (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
         ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
     ] {
-        assert_eq!(store.error_ratio(&build_event_based_slo_rule_group(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(
+            store.error_ratio(&build_event_based_slo_rule_group(errors, TOTAL), "5m", 9),
+            Some(ratio),
+            "{errors}"
+        );
     }
 
     let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
-    assert_eq!(store.error_ratio(&build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
+    assert_eq!(
+        store.error_ratio(&build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9),
+        None
+    );
 }
 
 #[test]
@@ -561,7 +581,10 @@ fn latency_slo_ignores_events_from_before_its_histogram_bucket_existed() {
         let store = MemoryStore::default();
         store.scrape_counter("latency_count{code='200'}", 0..120, 1_000.0);
         store.scrape_counter("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
-        let group = build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
+        let group = build_event_based_slo_rule_group(
+            &format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"),
+            total,
+        );
         let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
 
         assert_eq!(store.query_first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
@@ -585,8 +608,10 @@ fn latency_slo_error_ratio_is_one_when_the_histogram_has_no_successful_requests(
     store.scrape_counter("latency_count{code='500'}", 0..10, 10.0);
     store.scrape_counter("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
     let total = "sum(rate(latency_count[W]))";
-    let group =
-        build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
+    let group = build_event_based_slo_rule_group(
+        &format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"),
+        total,
+    );
 
     assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0));
 }
@@ -711,7 +736,9 @@ fn slo_no_data_alert_never_times_out_and_names_the_absent_selectors() {
 
     store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_slo_rule_fast_to_evaluate);
     assert!(
-        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_slo_rule_fast_to_evaluate).is_empty(),
+        store
+            .evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_slo_rule_fast_to_evaluate)
+            .is_empty(),
         "an idle service fires no alert"
     );
     let absent = store.instant_query("slo:selector_absent:info", START + 9 * MINUTE);
@@ -719,8 +746,12 @@ fn slo_no_data_alert_never_times_out_and_names_the_absent_selectors() {
     assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
 
     store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_slo_rule_fast_to_evaluate);
-    let firing =
-        store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_slo_rule_fast_to_evaluate);
+    let firing = store.evaluate_rules(
+        &group,
+        &mut states,
+        START + 400 * DAY + 2 * MINUTE,
+        is_slo_rule_fast_to_evaluate,
+    );
     let summary = firing["SLOMetricAbsent page"].get("summary");
     assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
 }

@@ -24,7 +24,12 @@ pub(super) fn instant_selector_text(selector: &Selector) -> String {
 }
 
 /// Returns an expression that applies `function` to the samples of `selector` in a range.
-pub(super) fn build_over_time_function_call(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+pub(super) fn build_over_time_function_call(
+    function: &str,
+    selector: &Selector,
+    range_ms: i64,
+    offset_ms: i64,
+) -> String {
     format!("{function}({})", range_selector_text(selector, range_ms, offset_ms, Extended::None))
 }
 
@@ -44,8 +49,12 @@ pub(super) fn build_has_samples_expr(
     range_ms: i64,
     offset_ms: i64,
 ) -> Option<String> {
-    let present =
-        |selector| format!("group({})", build_over_time_function_call("present_over_time", selector, range_ms, offset_ms));
+    let present = |selector| {
+        format!(
+            "group({})",
+            build_over_time_function_call("present_over_time", selector, range_ms, offset_ms)
+        )
+    };
     let tests: Vec<String> = selectors.iter().map(present).collect();
     (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
 }
@@ -84,10 +93,12 @@ pub(super) fn build_query_for_uncounted_slo_events(
 /// to the next four per-minute evaluations. The caller doubles the result. Under steady traffic the
 /// half equals the original count, so thresholds in the query still apply.
 fn rewrite_expr_to_uncounted_slo_events(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
-    let parts: Option<Vec<String>> =
-        (1..COUNTED_WINDOW / MINUTE).map(|minutes| build_recent_slo_event_count_expr(expr, minutes)).collect();
+    let parts: Option<Vec<String>> = (1..COUNTED_WINDOW / MINUTE)
+        .map(|minutes| build_recent_slo_event_count_expr(expr, minutes))
+        .collect();
     if let Some(parts) = parts {
-        *expr = parse_promql_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
+        *expr =
+            parse_promql_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
         return Ok(());
     }
 
@@ -156,8 +167,11 @@ fn rewrite_promql_rates_without_extrapolation(
                 // more often than others.
                 matrix.selector.extended = Extended::Anchored;
                 if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
-                    let gap =
-                        build_counter_increase_across_gap_expr(&matrix.selector, max_gap, context.may_be_histogram);
+                    let gap = build_counter_increase_across_gap_expr(
+                        &matrix.selector,
+                        max_gap,
+                        context.may_be_histogram,
+                    );
                     let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
                     *expr = parse_promql_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
                 }
@@ -174,7 +188,11 @@ fn rewrite_promql_rates_without_extrapolation(
 /// Returns an expression for a counter's increase across a gap in its samples, up to the first
 /// sample of the window. It covers series whose previous sample is too old for an `anchored` range
 /// selector.
-fn build_counter_increase_across_gap_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
+fn build_counter_increase_across_gap_expr(
+    selector: &Selector,
+    max_gap: i64,
+    may_be_histogram: bool,
+) -> String {
     let window = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::None);
     let first = format!("first_over_time({window})");
     let previous =

@@ -44,8 +44,9 @@ pub(super) async fn find_slo_steps_with_missing_series(
 
         // Count the current series over a doubled window, because the recorded count that a query
         // step returns may have been computed up to one lookback delta earlier.
-        let current =
-            store.query_range_in_slo_scope(&build_series_count_query(selector, 2 * COUNTED_WINDOW), wider).await?;
+        let current = store
+            .query_range_in_slo_scope(&build_series_count_query(selector, 2 * COUNTED_WINDOW), wider)
+            .await?;
         let current = current
             .first()
             .map_or_else(|| vec![None; wider.count], |current| series_values_at_query_steps(current, wider));

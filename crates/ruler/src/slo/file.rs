@@ -41,10 +41,11 @@ pub fn parse_slos(
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
 
     for document in lines.chunk_by(|_, next| !next.starts_with("---")) {
-        let mut root = yaml::parse_as_go_yaml_version(&document.concat(), Version::V3).map_err(|mut error| {
-            error.line += lines_before;
-            vec![error.to_string()]
-        })?;
+        let mut root =
+            yaml::parse_as_go_yaml_version(&document.concat(), Version::V3).map_err(|mut error| {
+                error.line += lines_before;
+                vec![error.to_string()]
+            })?;
         offset_yaml_line_numbers(&mut root, lines_before);
         slos.extend(reader.read_slo_document(&root));
         lines_before += document.len() as u64;
@@ -212,7 +213,8 @@ impl Reader<'_> {
             [true, false] => {
                 let events =
                     self.read_allowed_yaml_fields(&sli["events"], "events", &["error_query", "total_query"]);
-                let [errors, total] = ["error_query", "total_query"].map(|key| self.read_sli_query_template(&events, key));
+                let [errors, total] =
+                    ["error_query", "total_query"].map(|key| self.read_sli_query_template(&events, key));
                 if errors == total {
                     self.decoder
                         .record_invalid_value(&sli["events"], "error_query and total_query must differ");

@@ -8,8 +8,8 @@ use promql::ast::{Binary, BinaryOp, Call, Cardinality, Selector, VectorMatching}
 use promql::{Expr, ExprKind, ValueType};
 
 use super::filters::{
-    contains_range_or_subquery, operand_that_counts_slo_events, format_label_list, format_vector_matching,
-    is_series_selecting_aggregation,
+    contains_range_or_subquery, format_label_list, format_vector_matching, is_series_selecting_aggregation,
+    operand_that_counts_slo_events,
 };
 
 /// A callback that maps a selector of an SLO query to a PromQL expression for its relevant series,
@@ -22,7 +22,9 @@ pub(super) fn can_query_result_have_labels(query: &Expr) -> bool {
         ExprKind::Selector(_) | ExprKind::Matrix(_) => true,
         ExprKind::Call(call) if is_label_setting_function_call(call) => true,
         ExprKind::Aggregate(aggregate)
-            if !aggregate.without && aggregate.grouping.is_empty() && !is_series_selecting_aggregation(aggregate) =>
+            if !aggregate.without
+                && aggregate.grouping.is_empty()
+                && !is_series_selecting_aggregation(aggregate) =>
         {
             false
         }
@@ -66,7 +68,8 @@ fn format_promql_group_aggregation(groups: &str, keeps_labels: bool, labels: &[S
 }
 
 fn build_promql_for_function_call_label_sets(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
-    let groups = call.args.iter().find_map(|argument| build_promql_for_result_label_sets(argument, series))?;
+    let groups =
+        call.args.iter().find_map(|argument| build_promql_for_result_label_sets(argument, series))?;
     match call.function.name {
         name if is_label_setting_function_call(call) => {
             let other_args: String =
@@ -120,7 +123,10 @@ fn build_promql_for_join_label_sets(
     }
 
     let included = format_label_list(&matching.include);
-    let one =
-        if contains_range_or_subquery(many) { one.to_string() } else { build_promql_for_result_label_sets(one, series)? };
+    let one = if contains_range_or_subquery(many) {
+        one.to_string()
+    } else {
+        build_promql_for_result_label_sets(one, series)?
+    };
     Some(format!("({groups} * {} group_left ({included}) ({one}))", format_vector_matching(matching)))
 }

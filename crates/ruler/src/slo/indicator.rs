@@ -13,7 +13,9 @@ use super::counting::COUNTED_WINDOW;
 use super::filters::collect_event_counter_selectors;
 use super::groups::can_query_result_have_labels;
 use super::inputs::{Inputs, service_liveness_selectors};
-use super::operands::{default_absent_sli_operands_to_zero, is_sum_or_difference_of_event_counts, may_filter_out_series};
+use super::operands::{
+    default_absent_sli_operands_to_zero, is_sum_or_difference_of_event_counts, may_filter_out_series,
+};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
@@ -68,7 +70,11 @@ pub(super) struct Guard {
 
 /// Parses an SLO's query template with `window` in place of `{{.window}}`, without any other
 /// rewriting.
-pub(super) fn parse_slo_query_template(template: &str, window: &str, options: &ParseOptions) -> Result<Expr, String> {
+pub(super) fn parse_slo_query_template(
+    template: &str,
+    window: &str,
+    options: &ParseOptions,
+) -> Result<Expr, String> {
     if !WINDOW.is_match(template) {
         return Err("the query must contain {{.window}}".into());
     }
@@ -193,7 +199,9 @@ pub(super) fn without_parentheses(expr: &Expr) -> &Expr {
 pub(super) fn promql_constant_value(expr: &Expr) -> Option<f64> {
     match &without_parentheses(expr).kind {
         ExprKind::Number { value, .. } => Some(*value),
-        ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(promql_constant_value),
+        ExprKind::Call(call) if call.function.name == "vector" => {
+            call.args.first().and_then(promql_constant_value)
+        }
         _ => None,
     }
 }
@@ -227,7 +235,9 @@ fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
     let original_count = spellings.len();
     for bound in bounds.into_iter().filter(|bound| bound.is_finite()) {
         let with_point = (bound.fract() == 0.0).then(|| format!("{}.0", format_float(bound)));
-        for spelling in [format_float(bound), format_float_in_go_g_format(bound)].into_iter().chain(with_point) {
+        for spelling in
+            [format_float(bound), format_float_in_go_g_format(bound)].into_iter().chain(with_point)
+        {
             if !spellings.contains(&spelling) {
                 spellings.push(spelling);
             }
@@ -266,7 +276,9 @@ fn remove_default_value_fallbacks_from_slo_query(expr: &mut Expr, role: Role, in
         _ => false,
     };
     if adds_up_operands {
-        expr.children_mut().into_iter().for_each(|child| remove_default_value_fallbacks_from_slo_query(child, role, inventing));
+        expr.children_mut()
+            .into_iter()
+            .for_each(|child| remove_default_value_fallbacks_from_slo_query(child, role, inventing));
     }
 }
 
@@ -291,7 +303,8 @@ fn split_off_outermost_fallback(expr: &Expr, role: Role) -> Option<(Expr, Option
     let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
-            let minimum = call.args.get(1).and_then(promql_constant_value).filter(|minimum| *minimum > 0.0)?;
+            let minimum =
+                call.args.get(1).and_then(promql_constant_value).filter(|minimum| *minimum > 0.0)?;
             (call.args.first()?, inventing(format!("clamp_min(…, {minimum})"), Some(minimum)))
         }
         ExprKind::Binary(binary) if !binary.return_bool => {
@@ -301,7 +314,9 @@ fn split_off_outermost_fallback(expr: &Expr, role: Role) -> Option<(Expr, Option
                 BinaryOp::Or if is_absent_call_or_selector_free_expr(rhs) => {
                     (lhs, inventing(format!("or {rhs}"), promql_constant_value(rhs)))
                 }
-                BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && promql_constant_value(rhs) == Some(0.0) => {
+                BinaryOp::Gt | BinaryOp::Ne
+                    if role == Role::Total && promql_constant_value(rhs) == Some(0.0) =>
+                {
                     (lhs, None)
                 }
                 BinaryOp::Add if role == Role::Total && promql_constant_value(rhs).is_some() => {

@@ -30,12 +30,14 @@ impl Inputs {
     /// Returns a PromQL expression that is 1, without labels, if the SLO's input series have
     /// samples in the range. Returns `None` if that cannot be determined.
     pub(super) fn build_slo_inputs_present_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let reports =
-            |selector| format!("group({})", self.build_series_with_samples_expr(selector, range_ms, offset_ms));
+        let reports = |selector| {
+            format!("group({})", self.build_series_with_samples_expr(selector, range_ms, offset_ms))
+        };
         let traffic: Vec<String> = self.traffic.iter().map(reports).collect();
         let mut tests = vec![(!traffic.is_empty()).then(|| format!("({})", traffic.join(" or ")))?];
         tests.extend(
-            self.histogram_bucket_selectors().filter_map(|bounds| build_has_samples_expr(&bounds, range_ms, offset_ms)),
+            self.histogram_bucket_selectors()
+                .filter_map(|bounds| build_has_samples_expr(&bounds, range_ms, offset_ms)),
         );
         Some(format!("({})", tests.join(" and ")))
     }
@@ -61,7 +63,10 @@ impl Inputs {
 
     /// Returns a PromQL expression for the SLO's input series that lack one of the histogram
     /// buckets for which `selected` returns `true`.
-    fn build_series_lacking_histogram_buckets_expr(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
+    fn build_series_lacking_histogram_buckets_expr(
+        &self,
+        selected: impl Fn(&Bucket) -> bool,
+    ) -> Option<String> {
         let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
         let series: Vec<String> = buckets.map(Bucket::promql_for_series_lacking_bucket).collect();
         (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
@@ -71,9 +76,15 @@ impl Inputs {
     /// lacks a histogram bucket. It has no labels if the group is unknown.
     pub(super) fn build_slo_groups_lacking_buckets_expr(&self) -> Option<String> {
         let lacking = |selector: &Selector| {
-            self.build_series_lacking_histogram_buckets_expr(|bucket| bucket.excludes_selected_series_when_missing(selector))
+            self.build_series_lacking_histogram_buckets_expr(|bucket| {
+                bucket.excludes_selected_series_when_missing(selector)
+            })
         };
-        match self.grouped_query.as_ref().and_then(|query| build_promql_for_result_label_sets(query, &lacking)) {
+        match self
+            .grouped_query
+            .as_ref()
+            .and_then(|query| build_promql_for_result_label_sets(query, &lacking))
+        {
             Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
             None => Some(format!("group({})", self.build_series_lacking_histogram_buckets_expr(|_| true)?)),
         }
@@ -82,7 +93,9 @@ impl Inputs {
     /// Restricts `series`, an expression over `selector`, to the series that have the histogram
     /// buckets that the SLO reads. Returns `None` if they need no bucket.
     fn restrict_to_series_with_histogram_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
-        let lacking = self.build_series_lacking_histogram_buckets_expr(|bucket| bucket.excludes_selected_series_when_missing(selector))?;
+        let lacking = self.build_series_lacking_histogram_buckets_expr(|bucket| {
+            bucket.excludes_selected_series_when_missing(selector)
+        })?;
         Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
     }
 
@@ -128,7 +141,8 @@ impl Inputs {
         // buckets; queries over `COUNTED_WINDOW` exclude the affected series individually.
         if window_ms > COUNTED_WINDOW {
             for bucket in self.buckets.iter().flatten() {
-                expr = format!("({expr}) unless on () {}", bucket.promql_for_series_with_bucket_gaps(window_ms));
+                expr =
+                    format!("({expr}) unless on () {}", bucket.promql_for_series_with_bucket_gaps(window_ms));
             }
         }
         expr
@@ -150,10 +164,15 @@ pub(super) fn service_liveness_selectors(
                 .queries_with_slo_file_keys()
                 .first()
                 .is_some_and(|(_, errors)| has_promql_constant_fallback(errors));
-            if is_guarded || slo_error_query_counts_all_samples_as_failures(errors) { Vec::new() } else { errors.all_selectors() }
+            if is_guarded || slo_error_query_counts_all_samples_as_failures(errors) {
+                Vec::new()
+            } else {
+                errors.all_selectors()
+            }
         }
         Indicator::Ratio(ratio)
-            if deduplicate_selectors(ratio.all_selectors()).len() == 1 && slo_error_query_counts_all_samples_as_failures(ratio) =>
+            if deduplicate_selectors(ratio.all_selectors()).len() == 1
+                && slo_error_query_counts_all_samples_as_failures(ratio) =>
         {
             Vec::new()
         }
@@ -192,7 +211,9 @@ fn slo_error_query_counts_all_samples_as_failures(errors: &Expr) -> bool {
         // Samples on the right-hand side are not failures: in a subtraction they count the SLO's
         // good events, and in a division all events.
         ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => false,
-        ExprKind::Binary(binary) if binary.op == BinaryOp::Div => slo_error_query_counts_all_samples_as_failures(&binary.lhs),
+        ExprKind::Binary(binary) if binary.op == BinaryOp::Div => {
+            slo_error_query_counts_all_samples_as_failures(&binary.lhs)
+        }
         _ => errors.children().into_iter().any(slo_error_query_counts_all_samples_as_failures),
     }
 }

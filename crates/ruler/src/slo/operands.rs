@@ -13,10 +13,10 @@ use promql::{Expr, ExprKind, ParseOptions};
 use super::buckets::{BOUND_LABEL, Bucket, NAME_LABEL, is_bucket_selector, is_same_histogram};
 use super::counting::{COUNTED_WINDOW, build_has_samples_expr};
 use super::filters::{
-    build_promql_filter_for_operand_without_events, collect_event_counter_selectors, format_label_list, format_vector_matching,
-    is_series_selecting_aggregation,
+    build_promql_filter_for_operand_without_events, collect_event_counter_selectors, format_label_list,
+    format_vector_matching, is_series_selecting_aggregation,
 };
-use super::indicator::{QueryAnalysis, promql_constant_value, parse_promql_expr, without_parentheses};
+use super::indicator::{QueryAnalysis, parse_promql_expr, promql_constant_value, without_parentheses};
 
 /// A temporary label that is added to both operands when `a + b` is rewritten as `sum(a or b)`, so
 /// that `or` keeps the series of both.
@@ -43,7 +43,9 @@ pub(super) fn default_absent_sli_operands_to_zero(
         // Leave subqueries unchanged: their operands are gauges rather than event counts, so an
         // absent one does not mean zero.
         ExprKind::Subquery(_) => return Ok(()),
-        ExprKind::Binary(binary) if binary.op == BinaryOp::Add => choose_zero_defaults_for_sli_addition(binary),
+        ExprKind::Binary(binary) if binary.op == BinaryOp::Add => {
+            choose_zero_defaults_for_sli_addition(binary)
+        }
         ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => {
             choose_zero_defaults_for_sli_subtraction(binary, analysis)
         }
@@ -66,7 +68,10 @@ pub(super) fn default_absent_sli_operands_to_zero(
             binary.rhs = parse_promql_expr(&format_subtrahend_with_zero_default(binary), options)?
         }
         (Fill::Where(conditions), Some(share)) => {
-            binary.rhs = parse_promql_expr(&format!("({})", format_binary_expr_with_zero_defaults(share, &conditions)), options)?;
+            binary.rhs = parse_promql_expr(
+                &format!("({})", format_binary_expr_with_zero_defaults(share, &conditions)),
+                options,
+            )?;
         }
         (Fill::Where(conditions), None) => {
             *expr = parse_promql_expr(&format_binary_expr_with_zero_defaults(binary, &conditions), options)?
@@ -119,11 +124,16 @@ fn choose_zero_defaults_for_sli_subtraction(binary: &Binary, analysis: &mut Quer
 
     let exists = build_has_samples_expr(&good_counters, COUNTED_WINDOW, 0);
     analysis.absent_subtrahends.extend(exists.map(|exists| format!("group(({total}) > 0) unless {exists}")));
-    let condition = promql_condition_for_defaulting_operand_to_zero(good, total, matching).filter(|_| is_one_to_one);
+    let condition =
+        promql_condition_for_defaulting_operand_to_zero(good, total, matching).filter(|_| is_one_to_one);
     Fill::Where(if ratio.is_some() { [condition, None] } else { [None, condition] })
 }
 
-fn promql_condition_for_defaulting_operand_to_zero(operand: &Expr, other: &Expr, matching: &VectorMatching) -> Option<String> {
+fn promql_condition_for_defaulting_operand_to_zero(
+    operand: &Expr,
+    other: &Expr,
+    matching: &VectorMatching,
+) -> Option<String> {
     build_promql_filter_for_operand_without_events(
         operand,
         other,
@@ -154,8 +164,13 @@ pub(super) fn is_sum_or_difference_of_event_counts(binary: &Binary) -> bool {
     let Some(matching) = one_to_one_vector_matching(binary) else { return false };
     let Binary { lhs, rhs, .. } = binary;
     match binary.op {
-        BinaryOp::Add => absent_operand_means_zero_events(lhs, rhs, matching) && absent_operand_means_zero_events(rhs, lhs, matching),
-        BinaryOp::Sub => counts_events_or_time_slices(lhs) && absent_operand_means_zero_events(rhs, lhs, matching),
+        BinaryOp::Add => {
+            absent_operand_means_zero_events(lhs, rhs, matching)
+                && absent_operand_means_zero_events(rhs, lhs, matching)
+        }
+        BinaryOp::Sub => {
+            counts_events_or_time_slices(lhs) && absent_operand_means_zero_events(rhs, lhs, matching)
+        }
         _ => false,
     }
 }
@@ -184,7 +199,8 @@ fn has_series_dropping_operation(expr: &Expr, picks_slices: bool) -> bool {
             // operands can drop series.
             BinaryOp::Add => return !is_sum_or_difference_of_event_counts(binary),
             BinaryOp::Sub => {
-                return !is_sum_or_difference_of_event_counts(binary) || has_series_dropping_operation(&binary.lhs, picks_slices);
+                return !is_sum_or_difference_of_event_counts(binary)
+                    || has_series_dropping_operation(&binary.lhs, picks_slices);
             }
             _ => true,
         },
@@ -235,7 +251,8 @@ fn matchers_restricting_other_operand<'e>(
 ) -> Vec<&'e Matcher> {
     let mut matchers = matchers_only_in_operand(operand, other);
     matchers.retain(|matcher| {
-        is_label_used_in_vector_matching(matching, matcher.name()) && expr_result_may_keep_label(operand, matcher.name())
+        is_label_used_in_vector_matching(matching, matcher.name())
+            && expr_result_may_keep_label(operand, matcher.name())
     });
     matchers
 }
@@ -251,7 +268,9 @@ pub(super) fn expr_contains_label_matcher(expr: &Expr, matcher: &Matcher) -> boo
 /// Returns the label matchers that `operand` has and `other` lacks.
 fn matchers_only_in_operand<'e>(operand: &'e Expr, other: &Expr) -> Vec<&'e Matcher> {
     let matchers = operand.all_selectors().into_iter().flat_map(|(selector, _)| &selector.matchers);
-    matchers.filter(|matcher| matcher.name() != NAME_LABEL && !expr_contains_label_matcher(other, matcher)).collect()
+    matchers
+        .filter(|matcher| matcher.name() != NAME_LABEL && !expr_contains_label_matcher(other, matcher))
+        .collect()
 }
 
 /// Returns whether the result of `expr` can keep the label `name` of the series that it selects.

@@ -14,7 +14,7 @@ use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
 use super::counting::{COUNTED_WINDOW, build_has_samples_expr, build_unextrapolated_rate_query};
-use super::expiry::{first_sample_day_if_slo_traffic_began_earlier, find_slo_steps_with_missing_series};
+use super::expiry::{find_slo_steps_with_missing_series, first_sample_day_if_slo_traffic_began_earlier};
 use super::indicator::Indicator;
 use super::rules::{
     ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
@@ -176,7 +176,8 @@ impl History {
         };
 
         for (_, expr) in &mut counts {
-            *expr = findings.inputs.wrap_expr_with_histogram_bucket_check(std::mem::take(expr), COUNTED_WINDOW);
+            *expr =
+                findings.inputs.wrap_expr_with_histogram_bucket_check(std::mem::take(expr), COUNTED_WINDOW);
         }
 
         let presences: Vec<String> = findings
@@ -245,7 +246,8 @@ impl History {
         range: TimeRange,
     ) -> Result<i64, Failure> {
         let mut first_day =
-            first_sample_day_if_slo_traffic_began_earlier(store, &self.subtrahends, &self.traffic, range).await?;
+            first_sample_day_if_slo_traffic_began_earlier(store, &self.subtrahends, &self.traffic, range)
+                .await?;
 
         // If the samples of the SLO's error counter begin right at midnight, where retention cuts
         // off, older ones have probably expired. The counter can also start with the first error,
@@ -253,7 +255,8 @@ impl History {
         if store.has_selective_retention()
             && let Some(has_errors) = &self.errors_present_expr
             && let Some(day) =
-                first_sample_day_if_slo_traffic_began_earlier(store, &self.errors, &self.traffic, range).await?
+                first_sample_day_if_slo_traffic_began_earlier(store, &self.errors, &self.traffic, range)
+                    .await?
         {
             let time = day + COUNTED_WINDOW;
             if !store
@@ -281,12 +284,21 @@ impl History {
                 self.plan_slo_count_corrections(store, group, update, grid).await?
             }
             Update::Fill(rule) | Update::Replace(rule) => {
-                let mut computed =
-                    evaluate_recording_rule_over_range(store, rule, &self.backfill_expr_for_derived_slo_rule(rule), grid).await?;
+                let mut computed = evaluate_recording_rule_over_range(
+                    store,
+                    rule,
+                    &self.backfill_expr_for_derived_slo_rule(rule),
+                    grid,
+                )
+                .await?;
                 let stored = self.read_recorded_series(store, &rule.name, grid).await?;
                 let is_known = mask_of_query_steps_with_values(&computed, grid);
                 let change = if matches!(update, Update::Fill(_)) {
-                    plan_backfill_of_missing_samples(&computed, &mask_of_query_steps_with_values(&stored, grid), grid)
+                    plan_backfill_of_missing_samples(
+                        &computed,
+                        &mask_of_query_steps_with_values(&stored, grid),
+                        grid,
+                    )
                 } else {
                     fill_uncomputed_query_steps_from_stored_series(&mut computed, &stored, &is_known);
                     plan_backfill_of_differing_samples(&computed, &stored, grid, ROUNDING_TOLERANCE)
@@ -339,8 +351,13 @@ impl History {
         let revision_rule = find_rule(REVISION)?;
         let mut computed = match &self.inputs_present_expr {
             Some(expr) => {
-                evaluate_recording_rule_over_range(store, revision_rule, &format!("{} * {expr}", self.revision), grid)
-                    .await?
+                evaluate_recording_rule_over_range(
+                    store,
+                    revision_rule,
+                    &format!("{} * {expr}", self.revision),
+                    grid,
+                )
+                .await?
             }
             None => Columns::new(),
         };
@@ -351,7 +368,8 @@ impl History {
         for (name, expr) in &self.counts {
             stored.extend(self.read_recorded_series(store, name, grid).await?);
             if has_inputs {
-                computed.extend(evaluate_recording_rule_over_range(store, find_rule(name)?, expr, grid).await?);
+                computed
+                    .extend(evaluate_recording_rule_over_range(store, find_rule(name)?, expr, grid).await?);
             }
         }
 
@@ -377,7 +395,8 @@ impl History {
                 steps: recounted,
                 grid,
             };
-            let lost = self.find_steps_with_lost_slo_input_samples(store, update, recount, &series_counts).await?;
+            let lost =
+                self.find_steps_with_lost_slo_input_samples(store, update, recount, &series_counts).await?;
             lost.iter().for_each(|step| is_known[*step] = false);
 
             // Do not recompute the SLO counts of earlier steps either: skipping only the minutes
@@ -429,7 +448,8 @@ impl History {
         let Recount { computed, stored, is_same_revision, steps, grid } = recount;
         let counts_selector = format!("{SELECTOR_SERIES}{{{}}}", self.local_matchers);
         let has_lost_series =
-            find_slo_steps_with_missing_series(store, &counts_selector, &self.errors, is_same_revision, grid).await?;
+            find_slo_steps_with_missing_series(store, &counts_selector, &self.errors, is_same_revision, grid)
+                .await?;
         let (mut lost, mut others): (Vec<usize>, Vec<usize>) =
             steps.into_iter().partition(|step| has_lost_series[*step]);
 
@@ -445,13 +465,20 @@ impl History {
         // samples only at steps for which the number of series per selector was recorded.
         let has_series_counts = mask_of_query_steps_with_values(series_counts, grid);
         others.retain(|step| is_same_revision[*step] || !has_series_counts[*step]);
-        lost.extend(self.find_steps_with_lost_slo_error_samples(store, computed, stored, others, grid).await?);
+        lost.extend(
+            self.find_steps_with_lost_slo_error_samples(store, computed, stored, others, grid).await?,
+        );
         Ok(lost)
     }
 
     /// Returns whether recomputing the SLO at `steps` finds fewer errors or events than were
     /// recorded. Events are not compared if fallbacks such as `or vector(1)` may have added some.
-    fn are_recomputed_slo_counts_below_recorded(&self, computed: &Columns, stored: &Columns, steps: &[usize]) -> bool {
+    fn are_recomputed_slo_counts_below_recorded(
+        &self,
+        computed: &Columns,
+        stored: &Columns,
+        steps: &[usize],
+    ) -> bool {
         let mut names = self
             .counts
             .iter()
@@ -502,7 +529,10 @@ impl History {
         grid: StepGrid,
     ) -> Result<Columns, Failure> {
         let stored = store.query_local_cluster(&format!("{name}{{{}}}", self.local_matchers), grid).await?;
-        Ok(stored.iter().map(|series| (series.labels.clone(), series_values_at_query_steps(series, grid))).collect())
+        Ok(stored
+            .iter()
+            .map(|series| (series.labels.clone(), series_values_at_query_steps(series, grid)))
+            .collect())
     }
 }
 
@@ -550,7 +580,11 @@ fn is_recomputed_count_below_recorded(recounted: f64, recorded: f64, tolerance: 
 
 /// Adds all series of `stored` to `computed`, and copies their stored values at the steps that
 /// could not be computed.
-fn fill_uncomputed_query_steps_from_stored_series(computed: &mut Columns, stored: &Columns, is_known: &[bool]) {
+fn fill_uncomputed_query_steps_from_stored_series(
+    computed: &mut Columns,
+    stored: &Columns,
+    is_known: &[bool],
+) {
     for labels in stored.keys() {
         computed.entry(labels.clone()).or_insert_with(|| vec![None; is_known.len()]);
     }

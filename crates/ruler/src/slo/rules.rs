@@ -87,7 +87,8 @@ impl Slo {
     pub(super) fn sli_queries_hash(&self, options: &ParseOptions) -> Result<u64, String> {
         let mut queries = Labels::empty();
         for (key, template) in self.indicator.queries_with_slo_file_keys() {
-            queries = queries.with_label(key, &parse_slo_query_template(template, "5m", options)?.to_string());
+            queries =
+                queries.with_label(key, &parse_slo_query_template(template, "5m", options)?.to_string());
         }
         Ok((queries.hash128() >> 88) as u64 + 1)
     }
@@ -170,7 +171,8 @@ impl Recorder<'_> {
     /// Returns an expression for the SLO's metric `name` without the labels from the SLO's `labels`
     /// setting. Editing that setting starts new series, which must not reset the error budget.
     fn recorded_metric_expr(&self, name: &str) -> String {
-        let configured: Vec<String> = self.slo.labels.keys().map(|name| golang::quote_go_string(name)).collect();
+        let configured: Vec<String> =
+            self.slo.labels.keys().map(|name| golang::quote_go_string(name)).collect();
         format!("max without ({}) ({name}{{{}}})", configured.join(", "), self.slo_matchers)
     }
 
@@ -224,11 +226,14 @@ impl Recorder<'_> {
             return format!("avg_over_time({}[{window}:1m])", self.label_groups_with_data_expr());
         }
 
-        let at_last_minute =
-            |name| format!("last_over_time({}[1m:1m])", self.slo_metric_expr_for_current_query_revision(name));
+        let at_last_minute = |name| {
+            format!("last_over_time({}[1m:1m])", self.slo_metric_expr_for_current_query_revision(name))
+        };
         let sum = |name, pending| {
-            let minutes =
-                format!("sum_over_time({}[{window}:1m])", self.slo_metric_expr_for_current_query_revision(name));
+            let minutes = format!(
+                "sum_over_time({}[{window}:1m])",
+                self.slo_metric_expr_for_current_query_revision(name)
+            );
             // A backfill does not record the metrics for not yet counted errors and events
             // (`PENDING_ERRORS`, `PENDING_EVENTS`). In the first minute of live evaluation they
             // have no value from the previous minute, so use their current value.
@@ -250,10 +255,16 @@ impl Recorder<'_> {
 
     /// Returns an expression that is 1 for each label set of the SLO that had data recently but has
     /// no samples in the range. Returns `None` if label sets are never reported as missing.
-    pub(super) fn expr_for_slo_label_sets_without_data(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+    pub(super) fn expr_for_slo_label_sets_without_data(
+        &self,
+        range_ms: i64,
+        offset_ms: i64,
+    ) -> Option<String> {
         let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
-        let reporting =
-            self.analyzed_sli_query_inputs().build_slo_groups_with_samples_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
+        let reporting = self
+            .analyzed_sli_query_inputs()
+            .build_slo_groups_with_samples_expr(range_ms, offset_ms)
+            .filter(|_| timeout > 0)?;
         let recently = model::time::format_duration(self.no_data_alert_window_ms().saturating_add(timeout));
         let recent_groups = self.wrap_expr_in_slo_group_aggregation(&format!(
             "present_over_time({}[{recently}:1m])",
@@ -288,7 +299,8 @@ impl Recorder<'_> {
                 for (name, rates) in rates {
                     self.add_recording_rule(
                         name,
-                        self.analyzed_sli_query_inputs().wrap_expr_with_histogram_bucket_check(rates, COUNTED_WINDOW),
+                        self.analyzed_sli_query_inputs()
+                            .wrap_expr_with_histogram_bucket_check(rates, COUNTED_WINDOW),
                         &[],
                     );
                 }
@@ -301,21 +313,26 @@ impl Recorder<'_> {
     fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
             let window_ratio = match self.slo.indicator.normalize_slo_queries_for_window(window, options)?.0 {
-                Indicator::Events { errors, total } => build_error_ratio_promql(&errors.to_string(), &total.to_string()),
+                Indicator::Events { errors, total } => {
+                    build_error_ratio_promql(&errors.to_string(), &total.to_string())
+                }
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
 
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
-            let mut expr =
-                self.analyzed_sli_query_inputs().wrap_expr_with_histogram_bucket_check(window_ratio.clone(), window_ms);
+            let mut expr = self
+                .analyzed_sli_query_inputs()
+                .wrap_expr_with_histogram_bucket_check(window_ratio.clone(), window_ms);
             // If the range window starts before the latency SLO's histogram bucket existed, fall
             // back to the ratio of the SLO's recorded error and event counts in that window.
             if window_ms > COUNTED_WINDOW && !self.analyzed_sli_query_inputs().buckets.is_empty() {
-                let mut recorded_ratio =
-                    self.wrap_expr_in_slo_group_aggregation(&self.error_ratio_from_recorded_series_expr(window));
+                let mut recorded_ratio = self
+                    .wrap_expr_in_slo_group_aggregation(&self.error_ratio_from_recorded_series_expr(window));
                 if self.analysis.is_ratio_filtered {
-                    recorded_ratio =
-                        format!("{recorded_ratio} and {}", self.wrap_expr_in_slo_group_aggregation(&window_ratio));
+                    recorded_ratio = format!(
+                        "{recorded_ratio} and {}",
+                        self.wrap_expr_in_slo_group_aggregation(&window_ratio)
+                    );
                 }
                 expr = format!("{} or {recorded_ratio}", self.wrap_expr_in_slo_group_aggregation(&expr));
             }
@@ -390,7 +407,11 @@ impl Recorder<'_> {
         for (key, selector) in &self.analysis.selectors {
             let text = selector_text(selector);
             let labels = [(QUERY_LABEL, *key), (SELECTOR_LABEL, &text)];
-            self.add_recording_rule(SELECTOR_SERIES, build_series_count_query(&text, COUNTED_WINDOW), &labels);
+            self.add_recording_rule(
+                SELECTOR_SERIES,
+                build_series_count_query(&text, COUNTED_WINDOW),
+                &labels,
+            );
             if let Some(present) =
                 build_has_samples_expr(std::slice::from_ref(selector), self.no_data_alert_window_ms(), 0)
             {

@@ -73,7 +73,8 @@ fn corrupted_slo_file_is_rejected_or_expands_to_valid_rules() {
 #[test]
 fn each_slo_period_uses_sloth_metric_names_and_burn_rate_thresholds() {
     for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
-        let rules = expand_slos_to_rule_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
+        let rules =
+            expand_slos_to_rule_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
         assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
         assert!(rules.contains(&format!("> {limit} * 0.001")), "{rules}");
     }

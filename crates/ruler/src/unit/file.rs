@@ -98,7 +98,8 @@ pub fn parse_rule_unit_test_file(text: &str) -> Result<TestFile, Vec<String>> {
             "fuzzy_compare" => file.fuzzy = decoder.decode_bool(value),
             "tests" => {
                 let groups = decoder.list_items(value, "[]main.testGroup");
-                file.groups = groups.iter().map(|group| read_rule_unit_test_group(&mut decoder, group)).collect();
+                file.groups =
+                    groups.iter().map(|group| read_rule_unit_test_group(&mut decoder, group)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -136,7 +137,8 @@ fn read_rule_unit_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
             "interval" => group.interval = decoder.decode_duration(value),
             "input_series" => {
                 let series = decoder.list_items(value, "[]main.series");
-                group.series = series.iter().map(|series| read_unit_test_input_series(decoder, series)).collect();
+                group.series =
+                    series.iter().map(|series| read_unit_test_input_series(decoder, series)).collect();
             }
             "alert_rule_test" => {
                 let tests = decoder.list_items(value, "[]main.alertTestCase");
@@ -234,7 +236,8 @@ fn read_promql_expr_test_case(decoder: &mut Decoder, node: &Node) -> ExprTest {
             "eval_time" => test.eval_time = decoder.decode_duration(value),
             "exp_samples" => {
                 let samples = decoder.list_items(value, "[]main.sample");
-                test.expected = samples.iter().map(|sample| read_unit_test_expected_sample(decoder, sample)).collect();
+                test.expected =
+                    samples.iter().map(|sample| read_unit_test_expected_sample(decoder, sample)).collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }

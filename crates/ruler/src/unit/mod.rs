@@ -415,8 +415,11 @@ impl<'a> TestRunner<'a> {
     }
 
     fn check_expr_result(&mut self, test: &ExprTest, time: i64) {
-        let prefix =
-            format!("    expr: {}, time: {}", golang::quote_go_string(&test.expr), format_duration(test.eval_time));
+        let prefix = format!(
+            "    expr: {}, time: {}",
+            golang::quote_go_string(&test.expr),
+            format_duration(test.eval_time)
+        );
         let got = match self.engine.evaluate_instant(&self.data, &test.expr, time, self.tests.interval) {
             Ok(got) => got,
             Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
@@ -446,7 +449,8 @@ impl<'a> TestRunner<'a> {
     }
 
     fn parse_expected_sample(&self, sample: &ExpectedSample) -> Result<Sample, String> {
-        let with_labels = |error: String| format!("labels {}: {error}", golang::quote_go_string(&sample.labels));
+        let with_labels =
+            |error: String| format!("labels {}: {error}", golang::quote_go_string(&sample.labels));
         let labels = match sample.labels.trim() {
             "" | "{}" => Labels::empty(),
             text => parse_metric(text, self.options).map_err(|error| with_labels(error.to_string()))?,

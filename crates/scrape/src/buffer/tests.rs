@@ -57,7 +57,13 @@ impl Fixture {
             let labels = Labels::from_pairs([("__name__", format!("m{number}"))]).unwrap();
             batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
         }
-        store_and_forward_scraped_samples(&self.manager.shared_scrape_state_for_tests(), target, batch, Duration::from_secs(1)).await
+        store_and_forward_scraped_samples(
+            &self.manager.shared_scrape_state_for_tests(),
+            target,
+            batch,
+            Duration::from_secs(1),
+        )
+        .await
     }
 
     async fn end_mock_storage_outage(&self) {

@@ -101,7 +101,8 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
     fixture.apply_scrape_job_configs(jobs.clone()).await.unwrap();
 
     let first = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await;
-    let second = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "scrape_series_added", 0.0)).await;
+    let second =
+        fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "scrape_series_added", 0.0)).await;
     assert_eq!(first.scrape.unwrap().target, second.scrape.unwrap().target);
     assert!(second.scrape.unwrap().timestamp > first.scrape.unwrap().timestamp);
 
@@ -137,7 +138,8 @@ async fn scrape_config_reload_is_all_or_nothing() {
         )])
         .await
         .unwrap();
-    let target_id = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await.scrape.unwrap().target;
+    let target_id =
+        fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await.scrape.unwrap().target;
 
     let changed = scrape_job_with_static_targets("j", &[server.host_and_port()], |job| {
         job.metric_relabel = vec![relabel_rule_with_drop_action("__name__", "a")]
@@ -149,7 +151,9 @@ async fn scrape_config_reload_is_all_or_nothing() {
     fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "a", 1.0)).await;
 
     fixture.apply_scrape_job_configs(vec![changed]).await.unwrap();
-    let after = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "b", 2.0) && !batch_contains_sample(b, "a", 1.0)).await;
+    let after = fixture
+        .wait_for_scraped_batch(|b| batch_contains_sample(b, "b", 2.0) && !batch_contains_sample(b, "a", 1.0))
+        .await;
     assert_eq!(after.scrape.unwrap().target, target_id, "the target is the same one");
     fixture.manager.shutdown().await;
 }
@@ -183,7 +187,8 @@ async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
     let mut fixture = Fixture::new();
     let jobs_with = |targets: &[String]| vec![scrape_job_with_static_targets("j", targets, |_| ())];
     fixture.apply_scrape_job_configs(jobs_with(&[server.host_and_port()])).await.unwrap();
-    let id = fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await.scrape.unwrap().target;
+    let id =
+        fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 1.0)).await.scrape.unwrap().target;
 
     // A new scrape interval starts a new scrape loop for the same target, whose series must not be
     // marked stale.
@@ -214,7 +219,11 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
         })])
         .await
         .unwrap();
-    fixture.wait_for_scraped_batch(|b| batch_contains_sample(b, "up", 0.0) && !batch_contains_sample(b, "a", 1.0)).await;
+    fixture
+        .wait_for_scraped_batch(|b| {
+            batch_contains_sample(b, "up", 0.0) && !batch_contains_sample(b, "a", 1.0)
+        })
+        .await;
     let active = fixture.manager.active_targets();
     let down = active.iter().find(|t| t.health == "down").unwrap();
     assert_eq!(down.last_error, "target_limit exceeded (number of targets: 2, limit: 1)");

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::target_updates::{
-    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, node_local_target_hash,
-    checksum_of_scrape_target_hashes,
+    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, checksum_of_scrape_target_hashes,
+    node_local_target_hash,
 };
 use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};

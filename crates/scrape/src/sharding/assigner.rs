@@ -77,7 +77,9 @@ pub(super) async fn publish_scrape_target_assignments(
     let current_bytes = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
     // A target assignment table that cannot be decoded is replaced.
     let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
-    let Some(next) = table.reassign_scrape_target_buckets(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
+    let Some(next) = table.reassign_scrape_target_buckets(&jobs, loads, shared.clock.now_ms()) else {
+        return Ok(false);
+    };
     // Publish with compare-and-swap. An assignment derived from an outdated one would give the
     // targets' owners outdated epochs (fencing numbers), and storage would permanently reject their
     // scrapes.

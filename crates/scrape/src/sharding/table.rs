@@ -59,7 +59,9 @@ impl AssignmentTable {
     fn owner_among_job_nodes(&self, job_nodes: JobNodes<'_>, bucket: u16) -> Option<NodeId> {
         let owner = *self.owners.get(usize::from(bucket))?;
         match job_nodes {
-            Some(job_nodes) if !job_nodes.contains(&owner) => preferred_scraper_for_target_bucket(bucket, job_nodes),
+            Some(job_nodes) if !job_nodes.contains(&owner) => {
+                preferred_scraper_for_target_bucket(bucket, job_nodes)
+            }
             _ => Some(owner),
         }
     }
@@ -90,7 +92,12 @@ impl AssignmentTable {
     /// Computes the next assignment of scrape targets from the participating nodes (the keys of
     /// `jobs`) and the load of each target bucket. Returns `None` if nothing changes or no node
     /// participates.
-    pub(super) fn reassign_scrape_target_buckets(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
+    pub(super) fn reassign_scrape_target_buckets(
+        &self,
+        jobs: &JobsByNode,
+        loads: &[u64],
+        now_ms: i64,
+    ) -> Option<Self> {
         let nodes: Vec<NodeId> = jobs.keys().copied().collect();
         if nodes.is_empty() {
             return None;
@@ -189,11 +196,23 @@ mod tests {
             .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
             .unwrap();
         assert_eq!(first.bucket_ownership_start(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
-        assert_eq!(first.reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
+        assert_eq!(
+            first.reassign_scrape_target_buckets(
+                &build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]),
+                &[],
+                2000
+            ),
+            None
+        );
 
         // The fencing epochs of reassigned buckets increase even if the clock has gone back.
-        let second =
-            first.reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
+        let second = first
+            .reassign_scrape_target_buckets(
+                &build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]),
+                &[],
+                500,
+            )
+            .unwrap();
         for bucket in 0..BUCKETS as u16 {
             let moved = first.target_owner(1, bucket) != second.target_owner(1, bucket);
             assert!(!moved || second.target_owner(1, bucket) == Some(C), "buckets move only to the new node");
@@ -219,17 +238,34 @@ mod tests {
     #[test]
     fn scrape_job_is_assigned_only_to_nodes_configured_with_it() {
         let table = AssignmentTable::default()
-            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
+            .reassign_scrape_target_buckets(
+                &build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]),
+                &[],
+                0,
+            )
             .unwrap();
-        assert_eq!((count_target_buckets_owned_by_node(&table, 2, B), count_target_buckets_owned_by_node(&table, 3, C)), (0, BUCKETS));
-        assert!(count_target_buckets_owned_by_node(&table, 2, A) > 1500 && count_target_buckets_owned_by_node(&table, 2, C) > 1500);
+        assert_eq!(
+            (
+                count_target_buckets_owned_by_node(&table, 2, B),
+                count_target_buckets_owned_by_node(&table, 3, C)
+            ),
+            (0, BUCKETS)
+        );
+        assert!(
+            count_target_buckets_owned_by_node(&table, 2, A) > 1500
+                && count_target_buckets_owned_by_node(&table, 2, C) > 1500
+        );
         assert_eq!(table.nodes_with_job(2), Some(&[A, C][..]));
         assert_eq!((table.nodes_with_job(1), table.buckets_owned_by(C).len()), (None, BUCKETS));
 
         // Scrape job 2 is added to node B. Only the target buckets in which that job moves to B get
         // a new fencing epoch.
         let next = table
-            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9)
+            .reassign_scrape_target_buckets(
+                &build_scrape_jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]),
+                &[],
+                9,
+            )
             .unwrap();
         for bucket in 0..BUCKETS as u16 {
             let is_new = next.bucket_ownership_start(bucket) != table.bucket_ownership_start(bucket);

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use discovery::TargetGroup;
 use formats::negotiate::ScrapeProtocol;
 use http_client::test_server::{
-    self, Server, response_with_endless_body, response_with_gzipped_body, http_200_response, response_whose_body_never_arrives, prometheus_text_format_response,
+    self, Server, http_200_response, prometheus_text_format_response, response_whose_body_never_arrives,
+    response_with_endless_body, response_with_gzipped_body,
 };
 use model::Labels;
 use model::seam::WriteBatch;
@@ -29,7 +30,9 @@ impl Fixture {
         let mut job = JobConfig::new("j");
         configure(&mut job);
         let group = TargetGroup { targets: vec![host.into()], ..TargetGroup::default() };
-        let TargetOutcome::Kept(target) = build_scrape_targets_from_group(&group, &job).remove(0).ok().unwrap() else {
+        let TargetOutcome::Kept(target) =
+            build_scrape_targets_from_group(&group, &job).remove(0).ok().unwrap()
+        else {
             panic!("expected relabelling to keep the target")
         };
 

@@ -13,7 +13,10 @@ use prometheus_client::registry::Registry;
 use query::Frontend;
 
 use super::no_store::NoStore;
-use super::node::{Signals, api_settings, query_config_from_flags, external_url_for_targets_page, self_scrape_metrics, url_path};
+use super::node::{
+    Signals, api_settings, external_url_for_targets_page, query_config_from_flags, self_scrape_metrics,
+    url_path,
+};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
 use super::start;

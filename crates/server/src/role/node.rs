@@ -269,7 +269,10 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
 
 /// Returns the StatefulSet that `flags` name, if any. Its size replaces
 /// `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
-async fn connect_to_kubernetes_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<StatefulSet>> {
+async fn connect_to_kubernetes_statefulset(
+    flags: &mut ClusterFlags,
+    registry: &mut Registry,
+) -> Result<Option<StatefulSet>> {
     let options = flags.statefulset.clone().map(|(namespace, name)| StatefulSetOptions {
         namespace,
         name,
@@ -277,7 +280,9 @@ async fn connect_to_kubernetes_statefulset(flags: &mut ClusterFlags, registry: &
         kubeconfig: flags.kubeconfig.clone(),
         bootstrap_expect: flags.bootstrap_expect,
     });
-    let Some(set) = StatefulSet::from_options_and_register_metrics(options, registry).await? else { return Ok(None) };
+    let Some(set) = StatefulSet::from_options_and_register_metrics(options, registry).await? else {
+        return Ok(None);
+    };
 
     flags.bootstrap_expect = set.bootstrap_expect();
     if set.is_sole_bootstrap_node() {
@@ -602,7 +607,10 @@ fn replication_config(
     Ok(config)
 }
 
-pub(super) fn query_config_from_flags(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
+pub(super) fn query_config_from_flags(
+    flags: &ServeFlags,
+    enabled: features::EnabledFeatures,
+) -> query::Config {
     let sizes = flags.sizes.resolve_sizes();
     query::Config {
         memory: query::QueryMemory::new(
@@ -651,7 +659,10 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("config.auto-reload-interval", duration(flags.auto_reload_interval)),
         ("storage.tsdb.path", flags.data_dir.display().to_string()),
         ("storage.tsdb.retention.time", duration(flags.retention.unwrap_or(Millis(0)))),
-        ("storage.tsdb.retention.size", model::size::format_byte_size(flags.retention_size.map_or(0, |bytes| bytes.0))),
+        (
+            "storage.tsdb.retention.size",
+            model::size::format_byte_size(flags.retention_size.map_or(0, |bytes| bytes.0)),
+        ),
         ("storage.agent.path", flags.agent_dir.display().to_string()),
         ("storage.agent.retention.max-time", duration(flags.queue_age)),
         ("storage.agent.retention.size", model::size::format_byte_size(flags.queue_size.0)),

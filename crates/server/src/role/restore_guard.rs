@@ -205,8 +205,11 @@ impl RestoreGuard {
             let tenant = TenantId::new(std::str::from_utf8(&key[prefix.len()..]).ok()?).ok()?;
             Some((tenant, String::from_utf8(time).ok()?.parse().ok()?))
         };
-        let resumed_at: BTreeMap<TenantId, i64> =
-            coordinator.list_entries_with_key_prefix(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
+        let resumed_at: BTreeMap<TenantId, i64> = coordinator
+            .list_entries_with_key_prefix(prefix.as_bytes())?
+            .into_iter()
+            .filter_map(parse)
+            .collect();
         let mut unrecorded = self.first_write_times.lock().clone();
         unrecorded.retain(|tenant, _| !resumed_at.contains_key(tenant));
         self.hold.write().resumed_at = resumed_at;

@@ -41,7 +41,10 @@ impl ScrapeCoordination {
     /// other nodes.
     pub(super) fn join_distributed_scraping(&self, scraper: &Arc<scrape::Manager>) {
         self.lease.get_or_init(|| {
-            self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
+            self.coordinator.register_peer_request_handler(
+                LEASE_NAME,
+                Arc::new(ScrapeResponder(Arc::downgrade(scraper))),
+            );
             self.coordinator.offer_to_hold_lease(LEASE_NAME)
         });
     }

@@ -18,7 +18,9 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::no_store::NoStore;
-use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, collect_process_runtime_info};
+use super::node::{
+    RELOAD_FAILED, STOPPING, Signals, collect_process_runtime_info, external_labels, flag_values,
+};
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};
 use super::{systemd, web};
@@ -105,7 +107,8 @@ impl<M: Mode> Standalone<M> {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_config_on_change(file, initial_fingerprint, interval, || self.reload_config()).await;
+                config::reload_config_on_change(file, initial_fingerprint, interval, || self.reload_config())
+                    .await;
             }
             std::future::pending::<()>().await;
         };

@@ -71,8 +71,9 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
     let web = web::load_initial_web_config(flags.web_config.as_deref())?;
     let mut listeners = Vec::new();
     for address in &flags.listen {
-        listeners
-            .push(api::listen::bind_tcp_listener(*address).with_context(|| format!("listening on {address}"))?);
+        listeners.push(
+            api::listen::bind_tcp_listener(*address).with_context(|| format!("listening on {address}"))?,
+        );
     }
     flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     log_startup_summary(flags, &web);

@@ -74,7 +74,9 @@ fn none_if_corrupt<T>(result: Result<T, StorageError>) -> Result<Option<T>, Stor
 
 /// Copies the intact series to a new file. Returns its id and the number of lost series, which is
 /// `None` if the file's directory is corrupt too.
-fn copy_intact_series_to_new_day_file(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64>), StorageError> {
+fn copy_intact_series_to_new_day_file(
+    file: &Arc<DayFile>,
+) -> Result<(Option<FileId>, Option<u64>), StorageError> {
     let Some(all_tenants) = none_if_corrupt(file.tenant_numbers())? else { return Ok((None, None)) };
     let mut tenants = Vec::new();
     for tenant in all_tenants {
@@ -117,6 +119,9 @@ pub(crate) fn find_day_files_missing_from_database(
 fn parse_file_name(name: &str) -> Option<(ShardId, i64, u128)> {
     let mut parts = name.strip_suffix(SUFFIX)?.split('_');
     let shard = ShardId(parts.next()?.parse().ok()?);
-    let day = crate::head::day_number_of_timestamp(model::time::parse_rfc3339(&format!("{}T00:00:00Z", parts.next()?))?);
+    let day = crate::head::day_number_of_timestamp(model::time::parse_rfc3339(&format!(
+        "{}T00:00:00Z",
+        parts.next()?
+    ))?);
     Some((shard, day, u128::from_str_radix(parts.next()?, 16).ok()?))
 }

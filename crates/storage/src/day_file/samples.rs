@@ -51,7 +51,12 @@ pub(super) fn encode_shared_timestamps(timestamps: &[i64], encoder: &mut Encoder
 
 /// Appends the encoded chunks of a series to `out`. Each timestamp of the series must occur in
 /// `timeline`, the list of timestamps that it shares with other series of its target.
-pub(super) fn encode_series_as_day_file_chunks(data: &SeriesData, timeline: &[i64], encoder: &mut Encoder, out: &mut Vec<u8>) {
+pub(super) fn encode_series_as_day_file_chunks(
+    data: &SeriesData,
+    timeline: &[i64],
+    encoder: &mut Encoder,
+    out: &mut Vec<u8>,
+) {
     let mut body = Vec::new();
     let mut from = 0;
     for (number, chunk) in timeline.chunks(CHUNK_ROWS).enumerate() {
@@ -258,7 +263,8 @@ impl TimeChunk {
                 // cache, whereas a separate scratch buffer for each day file would not be.
                 let old_len = out.timestamps.len();
                 chunk::decode_timestamp_column(&self.encoded, self.rows, &mut out.timestamps)?;
-                let selected = find_timestamp_ranges_in_query_windows(&out.timestamps[old_len..], range, windows);
+                let selected =
+                    find_timestamp_ranges_in_query_windows(&out.timestamps[old_len..], range, windows);
                 out.timestamps.truncate(old_len);
                 if !selected.1.is_sorted_by(|a, b| a < b) {
                     return Err(body.invalid_field("order of timestamps").into());

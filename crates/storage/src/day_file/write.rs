@@ -122,8 +122,9 @@ impl DayWriter {
         let directory = FileDirectory { shard: shard.shard.0, day, ..FileDirectory::default() };
         let writer = Self {
             shard: Arc::clone(shard),
-            temp_files: ["tmp", "runs"]
-                .map(|kind| format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_day_as_date(day))),
+            temp_files: ["tmp", "runs"].map(|kind| {
+                format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_day_as_date(day))
+            }),
             output: BlockWriter { directory, ..BlockWriter::default() },
             encoder: Encoder::new(),
             timelines: VecDeque::new(),
@@ -185,8 +186,11 @@ impl DayWriter {
     /// the cache, and creates one if there is none.
     fn find_or_create_shared_timestamp_list(&mut self, timestamps: &[i64]) {
         let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
-        let found = equal
-            .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset_of_sorted_timestamps(timestamps, candidate)));
+        let found = equal.or_else(|| {
+            self.timelines
+                .iter()
+                .position(|(_, candidate)| is_subset_of_sorted_timestamps(timestamps, candidate))
+        });
         let timeline = found.and_then(|at| self.timelines.remove(at)).unwrap_or_else(|| {
             let mut kept_timestamps = 0;
             self.timelines.truncate(MAX_SHARED_TIMELINES);
@@ -315,7 +319,9 @@ impl DayWriter {
             output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
         }
 
-        output.append_bytes(&[output.directory.encode(), layout::encode_day_file_trailer(output.size)].concat());
+        output.append_bytes(
+            &[output.directory.encode(), layout::encode_day_file_trailer(output.size)].concat(),
+        );
         let id = FileId { hash: output.hasher.digest128(), size: output.size };
         self.flush_if_buffered_at_least(0)?;
         let name = day_file_name(self.shard.shard, self.output.directory.day, id);

@@ -428,7 +428,10 @@ pub(crate) fn decode_log_entry(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>),
     } else if kind == EntryKind::Fence as u8 {
         Decision::Fence(read_scrape_ownership_fence(&mut reader)?)
     } else if kind == EntryKind::Retire as u8 {
-        Decision::Retire { sources: read_scrape_source_ids(&mut reader)?, closed: read_scrape_source_ids(&mut reader)? }
+        Decision::Retire {
+            sources: read_scrape_source_ids(&mut reader)?,
+            closed: read_scrape_source_ids(&mut reader)?,
+        }
     } else if kind == EntryKind::SeriesFloors as u8 {
         Decision::SeriesFloors(SeriesFloors::decode_from(&mut reader)?)
     } else {

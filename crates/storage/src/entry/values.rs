@@ -25,7 +25,12 @@ pub(crate) struct ValueScratch {
 }
 
 /// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
-pub(crate) fn encode_floats_as_deltas(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, out: &mut Vec<u8>) {
+pub(crate) fn encode_floats_as_deltas(
+    bases: &[u64],
+    values: &[u64],
+    scratch: &mut ValueScratch,
+    out: &mut Vec<u8>,
+) {
     scratch.codes.clear();
     scratch.payload.clear();
     let bitmap_at = out.len();
@@ -48,7 +53,11 @@ pub(crate) fn encode_floats_as_deltas(bases: &[u64], values: &[u64], scratch: &m
 
 /// Decodes `bases.len()` values that were encoded relative to `bases`, and appends their bits to
 /// `out`.
-pub(crate) fn decode_floats_from_deltas(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>) -> Result<(), DecodeError> {
+pub(crate) fn decode_floats_from_deltas(
+    reader: &mut Reader<'_>,
+    bases: &[u64],
+    out: &mut Vec<u64>,
+) -> Result<(), DecodeError> {
     let bitmap = reader.take_bytes(bases.len().div_ceil(8))?;
     let changed: usize = bitmap.iter().map(|b| b.count_ones() as usize).sum();
     let codes = reader.take_bytes(changed.div_ceil(2))?;
@@ -205,7 +214,10 @@ mod tests {
     fn small_float_deltas_encode_compactly() {
         let bits = |v: f64| v.to_bits();
         assert_eq!(assert_float_deltas_round_trip(&[bits(10.0); 8], &[bits(10.0); 8]), 1);
-        assert_eq!(assert_float_deltas_round_trip(&[bits(10.0), bits(7.5)], &[bits(12.0), bits(7.625)]), 1 + 1 + 1 + 1);
+        assert_eq!(
+            assert_float_deltas_round_trip(&[bits(10.0), bits(7.5)], &[bits(12.0), bits(7.625)]),
+            1 + 1 + 1 + 1
+        );
     }
 
     proptest! {

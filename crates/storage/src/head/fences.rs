@@ -82,7 +82,10 @@ mod tests {
                 && !is_scrape_rejected(&fences, 4, 99)
                 && !is_scrape_rejected(&fences, 5, 100)
         );
-        assert!(!fences.is_fencing_token_outdated(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
+        assert!(
+            !fences.is_fencing_token_outdated(&FencingToken { bucket: 8, epoch: 0, due: 1000 }),
+            "another bucket"
+        );
         // A scraper whose epoch is below those of both fences is rejected from the start time of
         // the earlier fence.
         fences.add_scrape_fence(&example_scrape_ownership_fence(9, 200));

@@ -242,7 +242,8 @@ impl Head {
                 // After downtime, any log entry can advance the shard's clock past midnight and
                 // close the last tiles (in-memory sample blocks) of past days. Record that those
                 // days need a flush before their day files can be written.
-                self.changes.completes_day |= day_number_of_timestamp(previous_clock) < day_number_of_timestamp(self.clock);
+                self.changes.completes_day |=
+                    day_number_of_timestamp(previous_clock) < day_number_of_timestamp(self.clock);
             }
         }
     }

@@ -429,7 +429,13 @@ pub(crate) fn encode_samples_into_pages(
             if let Ok(summary) = builder.finish_page(&mut bytes) {
                 let min_time = summary.min_time;
                 let max_time = summary.max_time;
-                emit(BuiltPage { group, day: day_number_of_timestamp(min_time), min_time, max_time, bytes: bytes.into() });
+                emit(BuiltPage {
+                    group,
+                    day: day_number_of_timestamp(min_time),
+                    min_time,
+                    max_time,
+                    bytes: bytes.into(),
+                });
             }
             match next_page_start {
                 None => break,

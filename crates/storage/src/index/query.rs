@@ -302,8 +302,9 @@ fn label_names_with_example_series<V: IndexView>(
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<TermsWithSeries, IndexError> {
     let small_set = within.filter(|set| set.len() <= 1024);
-    let last_by_name =
-        small_set.map(|set| highest_series_ordinal_per_label(view, set, |(name, _)| Some(*name))).transpose()?;
+    let last_by_name = small_set
+        .map(|set| highest_series_ordinal_per_label(view, set, |(name, _)| Some(*name)))
+        .transpose()?;
 
     let mut found = TermsWithSeries::default();
     for (number, name) in sorted_label_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
@@ -376,7 +377,9 @@ pub(super) fn summarize_label_names_and_values<V: IndexView>(view: &V) -> Result
     for (number, name) in sorted_label_names(view)? {
         let is_within_limit = view.label_value_count(number)? <= Digest::max_listed_label_values(&name);
         let values = is_within_limit
-            .then(|| find_label_names_or_values_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true))
+            .then(|| {
+                find_label_names_or_values_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true)
+            })
             .transpose()?;
         digest.add_label_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }

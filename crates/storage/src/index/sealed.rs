@@ -461,9 +461,11 @@ impl<'a> Reader<'a> {
 
     fn read_varint(&mut self) -> Result<u64, IndexError> {
         let (value, len) =
-            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
-                VarintError::Truncated => IndexError::Format("length"),
-                VarintError::Overflow => IndexError::Format("varint"),
+            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| {
+                match error {
+                    VarintError::Truncated => IndexError::Format("length"),
+                    VarintError::Overflow => IndexError::Format("varint"),
+                }
             })?;
         self.offset += len;
         Ok(value)

@@ -170,7 +170,10 @@ mod tests {
                 for ordinal in 0..N_SERIES {
                     shared.insert(ordinal, &test_labels_for_series_ordinal(ordinal));
                     added.store(ordinal + 1, Ordering::Release);
-                    assert_eq!(shared.series_labels(ordinal / 2), test_labels_for_series_ordinal(ordinal / 2));
+                    assert_eq!(
+                        shared.series_labels(ordinal / 2),
+                        test_labels_for_series_ordinal(ordinal / 2)
+                    );
                 }
             });
 

@@ -570,7 +570,9 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn check_iteration_error(&self) -> Result<(), StorageError> {
-        self.iter.status().map_err(|e| convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e))
+        self.iter
+            .status()
+            .map_err(|e| convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e))
     }
 }
 

@@ -144,7 +144,10 @@ fn truncation_and_group_removal_survive_a_restart() {
     append_entries(&log, G1, 4..6, 50);
     log.wait_for_flush(|f| log.truncate(G1, 0, f)).expect("truncates");
     drop(log);
-    assert_wal_state_per_raft_group(&open_test_wal(&files), "1: vote - purged - committed - last - first - entries 0");
+    assert_wal_state_per_raft_group(
+        &open_test_wal(&files),
+        "1: vote - purged - committed - last - first - entries 0",
+    );
 }
 
 #[test]
@@ -224,7 +227,10 @@ fn failed_fsync_stops_the_wal_permanently() {
     // The page cache still shows the data that the failed fsync dropped. The next start must not
     // trust it.
     let cut = files.simulate_process_kill().simulate_power_cut(1, |_| false);
-    assert_wal_state_per_raft_group(&open_test_wal(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
+    assert_wal_state_per_raft_group(
+        &open_test_wal(&cut),
+        "1: vote - purged - committed - last 1.2 first 0 entries 3",
+    );
 
     // After a failed fsync, a restarted process may still read the unsynced entries from the page
     // cache. It makes them durable before relying on them, so they survive a later power cut.

@@ -321,7 +321,9 @@ impl Wal {
         let mut groups: Vec<_> = state
             .groups
             .iter()
-            .map(|(id, group)| (*id, summarize_raft_group_log_state(group), group.ensure_log_not_corrupt(*id).err()))
+            .map(|(id, group)| {
+                (*id, summarize_raft_group_log_state(group), group.ensure_log_not_corrupt(*id).err())
+            })
             .collect();
         groups.sort_by_key(|(id, ..)| *id);
         groups

@@ -88,7 +88,10 @@ enum SegmentPart {
 
 /// Reads and replays all WAL segments. With `ignore_missing`, missing segment files are not an
 /// error.
-pub(crate) fn replay_wal_segments(files: &dyn LogFiles, ignore_missing: bool) -> Result<ScanResult, LogError> {
+pub(crate) fn replay_wal_segments(
+    files: &dyn LogFiles,
+    ignore_missing: bool,
+) -> Result<ScanResult, LogError> {
     let dir_name = files.display_name();
     let names = files.list_names().map_err(LogError::map_io_error(&dir_name, "list"))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_number(name)).collect();
@@ -121,14 +124,22 @@ pub(crate) fn replay_wal_segments(files: &dyn LogFiles, ignore_missing: bool) ->
             && seq != previous + 1
             && !ignore_missing
         {
-            return Err(LogError::SegmentMissing { place: dir_name, name: wal_segment_file_name(previous + 1) });
+            return Err(LogError::SegmentMissing {
+                place: dir_name,
+                name: wal_segment_file_name(previous + 1),
+            });
         }
 
         let file = open_wal_segment(files, &dir_name, seq)?;
         let bytes = read_wal_segment_bytes(&*file, &dir_name, seq)?;
         if let SegmentHeader::Newer(version) = record::decode_wal_segment_header(&bytes) {
             let known = record::VERSION;
-            return Err(LogError::NewerFormat { place: dir_name, name: wal_segment_file_name(seq), version, known });
+            return Err(LogError::NewerFormat {
+                place: dir_name,
+                name: wal_segment_file_name(seq),
+                version,
+                known,
+            });
         }
         let is_last = position + 1 == n_live;
         result.replay_segment(seq, &bytes, is_last, position == 0);
@@ -164,7 +175,10 @@ fn has_wal_segment_been_written(files: &dyn LogFiles, dir_name: &str, seq: u64) 
     let file = open_wal_segment(files, dir_name, seq)?;
     let mut head = [0; SEGMENT_HEADER_LEN];
     let is_valid = |head: &[u8]| {
-        matches!(record::decode_wal_segment_header(head), SegmentHeader::Valid { .. } | SegmentHeader::Newer(_))
+        matches!(
+            record::decode_wal_segment_header(head),
+            SegmentHeader::Valid { .. } | SegmentHeader::Newer(_)
+        )
     };
     if file.read_at(0, &mut head).is_ok() && is_valid(&head) {
         return Ok(true);
@@ -285,7 +299,8 @@ impl ScanResult {
         }
 
         if is_first && tables == 0 && !parts.is_empty() {
-            let reason: Arc<str> = format!("{}: the group table is corrupt", wal_segment_file_name(seq)).into();
+            let reason: Arc<str> =
+                format!("{}: the group table is corrupt", wal_segment_file_name(seq)).into();
             self.mark_all_groups_possibly_corrupt(&reason);
         }
         if is_last {
@@ -364,8 +379,11 @@ impl ScanResult {
                     status: EntryStatus::Stored(RecordPosition { segment: seq, offset: offset as u64 }),
                     bytes: None,
                 };
-                let gap_reason: Arc<str> =
-                    format!("entries before the one in {} at {offset} are missing", wal_segment_file_name(seq)).into();
+                let gap_reason: Arc<str> = format!(
+                    "entries before the one in {} at {offset} are missing",
+                    wal_segment_file_name(seq)
+                )
+                .into();
                 self.raft_group_log_mut(header.group).append_recovered_log_entry(
                     header.index,
                     slot,
@@ -390,13 +408,15 @@ impl ScanResult {
     }
 
     fn replay_raft_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
-        let rows =
-            header.record_body_if_checksum_matches(&bytes[offset..]).and_then(record::decode_raft_group_states);
+        let rows = header
+            .record_body_if_checksum_matches(&bytes[offset..])
+            .and_then(record::decode_raft_group_states);
         let Some(rows) = rows else {
             // The record's checksum matched, so its table of Raft group states was written
             // incorrectly rather than corrupted later.
             let reason: Arc<str> =
-                format!("{} at {offset}: failed to decode the group table", wal_segment_file_name(seq)).into();
+                format!("{} at {offset}: failed to decode the group table", wal_segment_file_name(seq))
+                    .into();
             self.mark_all_groups_possibly_corrupt(&reason);
             return;
         };
@@ -427,9 +447,12 @@ impl ScanResult {
     /// of the group table.
     fn report_corrupt_record_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
         self.record_corruption(seq);
-        let what: Arc<str> =
-            format!("{} at {offset}: the checksum of record {} is wrong", wal_segment_file_name(seq), header.lsn)
-                .into();
+        let what: Arc<str> = format!(
+            "{} at {offset}: the checksum of record {} is wrong",
+            wal_segment_file_name(seq),
+            header.lsn
+        )
+        .into();
         tracing::error!(group = header.group.0, index = header.index, %what, "corrupt WAL record");
 
         if header.kind == Kind::Entry {
@@ -457,7 +480,8 @@ impl ScanResult {
     ) {
         self.record_corruption(seq);
         let what: Arc<str> =
-            format!("{} at {from}: {} bytes are not a valid record", wal_segment_file_name(seq), to - from).into();
+            format!("{} at {from}: {} bytes are not a valid record", wal_segment_file_name(seq), to - from)
+                .into();
         tracing::error!(%what, "corrupt WAL record");
 
         let affected_group = match next {

@@ -15,7 +15,8 @@ use prometheus_client::registry::Registry;
 
 use super::metrics::LogMetrics;
 use super::record::{
-    self, Kind, NO_GROUP, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, TableRow, wal_record_size_on_disk,
+    self, Kind, NO_GROUP, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, TableRow,
+    wal_record_size_on_disk,
 };
 use super::scan::{self, ScanResult};
 use super::shared::{PendingRecord, Shared, State};

@@ -2,7 +2,7 @@
 //! decodes its example.
 
 use model::LogIndex;
-pub(super) use model::varint::push_varint as push_varint;
+pub(super) use model::varint::push_varint;
 use model::varint::{self, VarintError, unzigzag};
 
 use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta};
@@ -286,9 +286,11 @@ impl<'a> Reader<'a> {
     #[inline(always)]
     pub(super) fn read_varint(&mut self) -> Result<u64, PageError> {
         let (value, len) =
-            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
-                VarintError::Truncated => PageError::Format("length"),
-                VarintError::Overflow => PageError::Format("varint"),
+            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| {
+                match error {
+                    VarintError::Truncated => PageError::Format("length"),
+                    VarintError::Overflow => PageError::Format("varint"),
+                }
             })?;
         self.offset += len;
         Ok(value)

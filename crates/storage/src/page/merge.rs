@@ -59,7 +59,11 @@ pub fn compact_storage_pages<B: AsRef<[u8]>>(
     let mut after = i64::MIN;
     let mut builder = PageBuilder::new();
     loop {
-        let until = series.values().filter_map(|s| s.end_time_of_next_compacted_page(after, rows)).min().unwrap_or(i64::MAX);
+        let until = series
+            .values()
+            .filter_map(|s| s.end_time_of_next_compacted_page(after, rows))
+            .min()
+            .unwrap_or(i64::MAX);
         let mut slots = series
             .iter()
             .filter(|(_, s)| s.count_samples_until(after) != s.count_samples_until(until))

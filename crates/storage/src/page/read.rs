@@ -34,7 +34,7 @@ pub struct PageReader<B> {
 pub(crate) type SharedPage = Arc<PageReader<Arc<[u8]>>>;
 
 /// The decoded timestamp columns of one page, and scratch memory. Reusable for another page after
-/// [`Self::reset`].
+/// [`Self::discard_decoded_columns`].
 #[derive(Debug, Default)]
 pub struct PageScratch {
     columns: Vec<Vec<i64>>,
@@ -186,11 +186,14 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let series_error = |error| PageError::Series { slot: entry.slot, error };
         let old_len = out.timestamps.len();
         let column_bytes = match reader.read_encoded_sample_values(entry)? {
-            [SAME_AS, position] => self.encoded_values_shared_with_earlier_series(usize::from(*position), entry)?,
+            [SAME_AS, position] => {
+                self.encoded_values_shared_with_earlier_series(usize::from(*position), entry)?
+            }
             bytes => bytes,
         };
         out.values.truncate(old_len);
-        chunk::decode_float_column_range(column_bytes, entry.rows, low..high, &mut out.values).map_err(series_error)?;
+        chunk::decode_float_column_range(column_bytes, entry.rows, low..high, &mut out.values)
+            .map_err(series_error)?;
         out.timestamps.extend_from_slice(&timestamps[low..high]);
 
         if entry.flags & HISTOGRAMS != 0 {
@@ -243,11 +246,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     fn series_table_entry(&self, index: usize) -> Result<SeriesEntry, PageError> {
-        self.table
-            .series
-            .get(index)
-            .map(PackedEntry::unpack_entry)
-            .ok_or(PageError::Format("series number"))
+        self.table.series.get(index).map(PackedEntry::unpack_entry).ok_or(PageError::Format("series number"))
     }
 
     pub(super) fn series_bytes(&self, entry: &SeriesEntry) -> &[u8] {

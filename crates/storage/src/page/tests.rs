@@ -187,7 +187,10 @@ fn adjacent_series_round_trip_in_pages_and_partial_page_copies() {
     for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
         let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
         let (page, _) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
-        assert_eq!(decode_storage_page_in_time_range(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
+        assert_eq!(
+            decode_storage_page_in_time_range(&page, TimeRange::ALL),
+            filter_samples_by_time_range(&content, TimeRange::ALL)
+        );
         let wanted = 0x8000_0000_0010_0025;
         let excerpt = PageReader::open(&page).unwrap().copy_selected_series(wanted).unwrap();
         content.retain(|slot, _| wanted & page_bitmask_for_series_slot(*slot) != 0);
@@ -460,11 +463,21 @@ fn column_examples_in_format_documentation_decode() {
     assert_documented_float_encoding_example_round_trips("patches", &patched);
 
     let mut timestamps = Vec::new();
-    chunk::decode_timestamp_column(&example::read_example_bytes_from_format_doc("stamps"), 4, &mut timestamps).unwrap();
+    chunk::decode_timestamp_column(
+        &example::read_example_bytes_from_format_doc("stamps"),
+        4,
+        &mut timestamps,
+    )
+    .unwrap();
     assert_eq!(timestamps, [1_700_000_000_000, 1_700_000_015_000, 1_700_000_030_000, 1_700_000_045_001]);
 
     let mut histograms = Vec::new();
-    chunk::decode_histogram_column(&example::read_example_bytes_from_format_doc("histograms"), 2, &mut histograms).unwrap();
+    chunk::decode_histogram_column(
+        &example::read_example_bytes_from_format_doc("histograms"),
+        2,
+        &mut histograms,
+    )
+    .unwrap();
     let first = Histogram {
         integer: true,
         schema: 3,

@@ -60,8 +60,9 @@ impl Shard {
     pub(super) fn label_indexes_of_day(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
         // Read the day's label index in the database before the one in its day file. A new day file
         // is published before the index in the database is deleted, so this order misses no series.
-        let page_index =
-            self.cached_day_label_index_from_database(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
+        let page_index = self
+            .cached_day_label_index_from_database(day, tenant)?
+            .map(|loaded| DayIndex { loaded, file: None });
         let file_index = self.days.get(day).file.map(|file| DayIndex::from_file(file, tenant)).transpose()?;
         Ok(page_index.into_iter().chain(file_index.flatten()).collect())
     }
@@ -79,8 +80,10 @@ impl Shard {
         let cache = &self.files.cache;
         let owner = *self.index_cache_keys.0.lock().entry(day).or_insert_with(|| cache.new_owner_id());
         let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
-            let (index, bytes) =
-                self.read_day_label_index_from_database(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
+            let (index, bytes) = self
+                .read_day_label_index_from_database(day, tenant)?
+                .map(LoadedIndex::with_memory_size)
+                .unzip();
             Ok((index.map(Arc::new), bytes.unwrap_or(0)))
         })?;
         Ok(Option::clone(&cached))

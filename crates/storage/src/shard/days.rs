@@ -72,7 +72,9 @@ impl Days {
         for family in [Family::Pages, Family::Index] {
             let mut cursor = kv.open_cursor(family);
             cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key)) {
+            while let Some(day) =
+                cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key))
+            {
                 let prefix = keys::shard_day_key_prefix(day, shard);
                 cursor.seek(&prefix);
                 if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
@@ -328,8 +330,12 @@ impl Shard {
     /// Returns the days with pages and the day files that overlap `range`, both ascending.
     pub(super) fn days_with_pages_and_day_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
         let stored = self.days.stored.read();
-        let with_pages = stored_days_overlapping_range(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
-        (with_pages.collect(), stored_days_overlapping_range(&stored, range).filter_map(|(_, d)| d.file.clone()).collect())
+        let with_pages =
+            stored_days_overlapping_range(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
+        (
+            with_pages.collect(),
+            stored_days_overlapping_range(&stored, range).filter_map(|(_, d)| d.file.clone()).collect(),
+        )
     }
 
     /// Returns the days that overlap `range` and have a label index on disk, ascending.
@@ -342,7 +348,10 @@ impl Shard {
     }
 }
 
-fn stored_days_overlapping_range(stored: &BTreeMap<i64, Day>, range: TimeRange) -> impl Iterator<Item = (i64, &Day)> {
+fn stored_days_overlapping_range(
+    stored: &BTreeMap<i64, Day>,
+    range: TimeRange,
+) -> impl Iterator<Item = (i64, &Day)> {
     let first = day_number_of_timestamp(range.after.saturating_add(1));
     let last = day_number_of_timestamp(range.until).max(first);
     stored.range(first..=last).map(|(day, day_state)| (*day, day_state))

@@ -124,7 +124,8 @@ const PAGE_KEY_LEN: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
 
 impl PageKey {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut key = page_key_prefix_for_series_group(self.day, ShardId(self.shard), self.source, self.group);
+        let mut key =
+            page_key_prefix_for_series_group(self.day, ShardId(self.shard), self.source, self.group);
         key.push(u8::from(self.is_out_of_order));
         key.extend_from_slice(&sortable_time_bytes(self.min_time));
         key.extend_from_slice(&sortable_time_bytes(self.max_time));

@@ -225,7 +225,8 @@ pub(crate) fn load_head(
         |key, value| {
             let id = u32_id_from_record_key(key)
                 .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
-            let source = decode_scrape_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
+            let source =
+                decode_scrape_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
             if source.tenant as usize >= head.tenants.len() {
                 return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
             }

@@ -57,7 +57,9 @@ pub(crate) use load::scrape_source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;
-pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records_with_snapshot, stored_replica_id};
+pub(crate) use transfer::{
+    day_key_ranges, remove_shard_data, replace_shard_records_with_snapshot, stored_replica_id,
+};
 
 /// The Raft log entry that a shard's leader has built for a set of write batches, and the outcome
 /// for each batch.
@@ -523,7 +525,12 @@ impl Shard {
 
         let mut batch = pending.image.build_flush_write_batch(self.id);
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
-            persist::add_series_records_to_database_batch(&self.state.read().head, self.id, series, &mut batch);
+            persist::add_series_records_to_database_batch(
+                &self.state.read().head,
+                self.id,
+                series,
+                &mut batch,
+            );
         }
 
         // Register the time spans and days of the new pages before the pages become readable, so

@@ -329,9 +329,10 @@ fn build_out_of_order_pages(
     sorted.dedup_by_key(|s| (s.slot, s.timestamp));
 
     let group_of = |s: &OutOfOrderSample| s.slot / MAX_SERIES as u32;
-    for group_samples in
-        sorted.chunk_by(|a, b| (day_number_of_timestamp(a.timestamp), group_of(a)) == (day_number_of_timestamp(b.timestamp), group_of(b)))
-    {
+    for group_samples in sorted.chunk_by(|a, b| {
+        (day_number_of_timestamp(a.timestamp), group_of(a))
+            == (day_number_of_timestamp(b.timestamp), group_of(b))
+    }) {
         let series: Vec<&[OutOfOrderSample]> = group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
         let max_rows = series.iter().map(|s| s.len()).max().unwrap_or(0);
         for part in 0..max_rows.div_ceil(MAX_ROWS) {
@@ -465,7 +466,12 @@ fn encode_in_memory_state_of_target_series(source: &SourceImage, scratch: &mut T
 }
 
 /// Encodes a state record for each of the changed `series` and adds it to `batch`.
-pub(crate) fn add_series_records_to_database_batch(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
+pub(crate) fn add_series_records_to_database_batch(
+    head: &Head,
+    shard: ShardId,
+    series: &[ChangedSeries],
+    batch: &mut Batch,
+) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
     for ChangedSeries { sid, series_ref, is_evicted } in series {

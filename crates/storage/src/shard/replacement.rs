@@ -169,8 +169,9 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let mut refs =
-            self.find_series_refs_in_label_indexes(tenant, range, |index| find_series_with_exact_labels(index, series))?;
+        let mut refs = self.find_series_refs_in_label_indexes(tenant, range, |index| {
+            find_series_with_exact_labels(index, series)
+        })?;
         refs.push(sample_replacement_begin_marker(id));
         Ok(self.build_leader_decision_entry(now_ms, |_| {
             Some(Decision::Delete { refs, after: range.after, until: range.until })

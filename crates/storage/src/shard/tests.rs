@@ -72,14 +72,19 @@ pub(super) struct Node {
 }
 
 fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
-    let store =
-        Store::open_on_key_value_backend(Arc::clone(kv) as Arc<dyn Kv>, StoreConfig::default(), &mut Registry::default())?;
+    let store = Store::open_on_key_value_backend(
+        Arc::clone(kv) as Arc<dyn Kv>,
+        StoreConfig::default(),
+        &mut Registry::default(),
+    )?;
     store.get_or_open_shard(ShardId(3), ReplicaId(1))
 }
 
 fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
     let kv = Arc::new(MemoryKv::new());
-    let store = Store::open_on_key_value_backend(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default()).unwrap();
+    let store =
+        Store::open_on_key_value_backend(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default())
+            .unwrap();
     (kv, store)
 }
 

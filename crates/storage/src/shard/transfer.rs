@@ -99,7 +99,10 @@ impl Shard {
         Ok(())
     }
 
-    pub(crate) fn reuse_local_day_files_for_incoming_snapshot(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
+    pub(crate) fn reuse_local_day_files_for_incoming_snapshot(
+        &self,
+        incoming: &mut IncomingState,
+    ) -> Result<(), StorageError> {
         // If any corruption is known, files that were not read yet may be corrupt too, so verify
         // them.
         let is_suspect = self.first_corruption_message().is_some();

@@ -94,7 +94,9 @@ impl Workload for Aggregation {
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.senders = LAGS_MS.map(|lag_ms| {
-            Sender::start(cluster, User::Shop, now_ms(), move |rounds| build_write_request_of_pod_counters(rounds, lag_ms))
+            Sender::start(cluster, User::Shop, now_ms(), move |rounds| {
+                build_write_request_of_pod_counters(rounds, lag_ms)
+            })
         });
         Ok(())
     }

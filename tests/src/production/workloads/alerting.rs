@@ -106,7 +106,8 @@ impl Alerting {
         retry_until_ok("the receiver is notified", || {
             let received = self.received_notifications();
             let is_received = received.iter().any(|notification| {
-                notified_incident_or_alert_name(notification) == wanted && notification.body["status"] == status
+                notified_incident_or_alert_name(notification) == wanted
+                    && notification.body["status"] == status
             });
             ensure!(is_received, "I24 lost: incident {wanted} is {status}");
             Ok(())
@@ -159,7 +160,8 @@ impl Workload for Alerting {
         let visible: Value = serde_json::from_str(
             &api.with_user(User::Shop).send_expecting_success(&Request::get("/api/v2/alerts"))?,
         )?;
-        for incident in json_array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
+        for incident in
+            json_array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
         {
             ensure!(
                 expected_webhook_path_for_incident(incident) == SHOP_PATH,
@@ -182,10 +184,10 @@ impl Workload for Alerting {
 
     fn verify_acked_data_is_stored(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
         let received = self.received_notifications();
-        if let Some(stray) = received
-            .iter()
-            .find(|notification| notification.path != expected_webhook_path_for_incident(notified_incident_or_alert_name(notification)))
-        {
+        if let Some(stray) = received.iter().find(|notification| {
+            notification.path
+                != expected_webhook_path_for_incident(notified_incident_or_alert_name(notification))
+        }) {
             anyhow::bail!(
                 "I29 sent to {}, which is not the receiver of its owner: {}",
                 stray.path,
@@ -236,7 +238,8 @@ fn check_no_false_or_duplicate_notifications(received: &[Received], ended_ms: &[
 
         // A notification that is in flight when its node fails is sent again with the same
         // idempotency key, so allow one such duplicate.
-        let keys = deliveries.entry((notified_incident_or_alert_name(notification), is_resolved)).or_default();
+        let keys =
+            deliveries.entry((notified_incident_or_alert_name(notification), is_resolved)).or_default();
         keys.push(headers.get("idempotency-key").context("no idempotency key")?);
         ensure!(
             keys.len() <= 2 && keys.first() == keys.last(),
@@ -259,7 +262,11 @@ mod tests {
             ..Received::default()
         };
         let passes = |second| {
-            check_no_false_or_duplicate_notifications(&[notification("0", "firing", "a", 1), second], &[Some(10), None]).is_ok()
+            check_no_false_or_duplicate_notifications(
+                &[notification("0", "firing", "a", 1), second],
+                &[Some(10), None],
+            )
+            .is_ok()
         };
 
         assert!(passes(notification("0", "resolved", "b", 11)));

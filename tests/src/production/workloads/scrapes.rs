@@ -38,7 +38,9 @@ pub(super) fn scrape_job_for_stub_targets(stubs: &Stubs, targets: usize) -> Valu
 
 impl Workload for Scrapes {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_config_fragment(json!({"scrape_configs": [scrape_job_for_stub_targets(&self.stubs, TARGETS)]}));
+        config.merge_config_fragment(
+            json!({"scrape_configs": [scrape_job_for_stub_targets(&self.stubs, TARGETS)]}),
+        );
         Ok(())
     }
 

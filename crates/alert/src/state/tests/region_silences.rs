@@ -118,7 +118,8 @@ fn local_silence_mutes_alerts_about_other_regions_only_by_alert_name() {
             "{matchers}"
         );
 
-        let mut copy = Arc::new(silence).to_silence_for_peer_regions().copy_that_mutes_only_global_alerts("eu");
+        let mut copy =
+            Arc::new(silence).to_silence_for_peer_regions().copy_that_mutes_only_global_alerts("eu");
         assert_eq!(which_test_alerts_are_muted(&copy, START), [false, true, names_them, true], "{matchers}");
         copy.remove_scope_annotations();
         assert_eq!(

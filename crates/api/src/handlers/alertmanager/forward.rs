@@ -60,7 +60,9 @@ pub(crate) fn encode_json_head_and_body(head: &impl Serialize, body: &[u8]) -> V
     out
 }
 
-pub(crate) fn decode_json_head_and_body<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
+pub(crate) fn decode_json_head_and_body<'b, T: Deserialize<'b>>(
+    bytes: &'b [u8],
+) -> Result<(T, &'b [u8]), Failure> {
     let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     let head = serde_json::from_slice(&bytes[..end]);
     let head = head.map_err(|error| Failure::internal(format!("another node wrote {error}")))?;
@@ -127,7 +129,8 @@ pub(crate) async fn send_to_lease_holder(
 ) -> Result<Response, ApiError> {
     let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
     let frame = encode_json_head_and_body(head, body);
-    let response_frame = send_to_lease_holder_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
+    let response_frame =
+        send_to_lease_holder_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
 
     let (ForwardedResponseHead { status, media }, body) = decode_json_head_and_body(&response_frame)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);

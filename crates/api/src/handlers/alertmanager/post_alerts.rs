@@ -13,7 +13,9 @@ use serde::de::MapAccess;
 
 use super::forward::FromRules;
 use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
-use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alertmanager_for_request};
+use super::{
+    RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alertmanager_for_request,
+};
 use crate::http::offload::run_on_query_thread;
 use crate::state::SharedState;
 

@@ -14,9 +14,9 @@ use serde::de::MapAccess;
 
 use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
 use super::{
-    RequestRejection, tenant_alertmanager_if_enabled, parse_bool_param_defaulting_to_true, format_date_time, parse_json_body,
+    RequestRejection, format_date_time, parse_bool_param_defaulting_to_true, parse_json_body,
     parse_matchers_param, parse_posted_time, push_json_string_field, push_json_string_map, read_json_body,
-    require_alertmanager_for_request,
+    require_alertmanager_for_request, tenant_alertmanager_if_enabled,
 };
 use crate::encode::{push_json_array, push_json_string};
 use crate::handlers::region_matchers::is_region_matcher;

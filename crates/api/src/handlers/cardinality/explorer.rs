@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::reads::ReadsByName;
 use super::{
-    DAY_MS, count_series, parse_row_limit, top_names_by_descending_rank, series_count_request, suggestions,
+    DAY_MS, count_series, parse_row_limit, series_count_request, suggestions, top_names_by_descending_rank,
 };
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
@@ -111,8 +111,8 @@ impl DayComparison {
             },
         );
 
-        let rows =
-            top_names_by_descending_rank(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
+        let rows = top_names_by_descending_rank(ranked, self.limit).into_iter().map(
+            |(value, (.., series, before))| {
                 let mut matchers = self.matchers.clone();
                 matchers.retain(|matcher| matcher.name() != label);
                 matchers.push(Matcher::equal(label, value));
@@ -126,7 +126,8 @@ impl DayComparison {
                     row["labelValues"] = self.day.focus.values_by_job.get(value).copied().unwrap_or(0).into();
                 }
                 row
-            });
+            },
+        );
         rows.collect()
     }
 

@@ -12,7 +12,7 @@ use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
 use super::{
-    count_series, parse_row_limit, parse_selector_param, top_names_by_descending_rank, series_count_request,
+    count_series, parse_row_limit, parse_selector_param, series_count_request, top_names_by_descending_rank,
 };
 use crate::encode::{push_json_array, push_labels};
 use crate::error::ApiError;
@@ -55,9 +55,11 @@ pub(super) async fn serve_label_names_cardinality(
     .await?
     .labels;
     let response = run_on_query_thread(move || {
-        let largest =
-            top_names_by_descending_rank(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
-                .into_iter();
+        let largest = top_names_by_descending_rank(
+            labels.iter().map(|(name, (_, values))| (name.as_str(), values)),
+            limit,
+        )
+        .into_iter();
         json!({
             "label_values_count_total": labels.values().map(|(_, values)| values).sum::<u64>(),
             "label_names_count": labels.len(),

@@ -149,7 +149,12 @@ pub(super) async fn suggest_series_reductions(
     }
 
     let note = "Add it to the scrape job, or to write_relabel_configs of the sender.";
-    add("Drop these series".to_owned(), note, format_metric_relabel_config_yaml(&matchers, "action: drop"), 0);
+    add(
+        "Drop these series".to_owned(),
+        note,
+        format_metric_relabel_config_yaml(&matchers, "action: drop"),
+        0,
+    );
     Ok(suggestions)
 }
 
@@ -161,11 +166,18 @@ mod tests {
     fn cardinality_reduction_suggestions_escape_label_names_and_values() {
         let matchers = [Matcher::equal(METRIC_NAME, "a.b"), Matcher::equal("x y", "it's (\"c\")")];
         assert_eq!(format_selector(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
-        assert!(format_metric_relabel_config_yaml(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
+        assert!(
+            format_metric_relabel_config_yaml(&matchers, "")
+                .unwrap()
+                .contains(r#"regex: 'a\.b;it''s \("c"\)'"#)
+        );
         assert_eq!(
             format_selector(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
             r#"m_total{job="a"}"#
         );
-        assert_eq!(format_metric_relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
+        assert_eq!(
+            format_metric_relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""),
+            None
+        );
     }
 }

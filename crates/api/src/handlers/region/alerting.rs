@@ -21,7 +21,9 @@ use serde_json::{Value, json};
 use super::alerting_call::{AlertingCall, ListFilter};
 use super::lists::{add_region_label, is_global_alert, json_array_field_mut};
 use super::sources::{self, RegionSource};
-use super::{MISSING_REGIONS_HEADER, select_query_frontend_for_federated_request, with_missing_regions_header};
+use super::{
+    MISSING_REGIONS_HEADER, select_query_frontend_for_federated_request, with_missing_regions_header,
+};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::region_matchers::{self, is_region_matcher};

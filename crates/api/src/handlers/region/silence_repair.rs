@@ -179,7 +179,8 @@ impl SilenceRepair {
             repairs.push(async move {
                 let outcome = match region.last.state.as_ref().filter(|_| has_responded) {
                     Some(stored) if source.has_credentials => {
-                        send_missed_silences_from_trusted_regions(state, source, stored, (latest, trusted)).await
+                        send_missed_silences_from_trusted_regions(state, source, stored, (latest, trusted))
+                            .await
                     }
                     Some(stored) => send_missed_silences(state, source, stored, latest).await,
                     None => Ok(0),

@@ -57,7 +57,10 @@ pub(super) fn list_regions_including_local_cluster(state: &ApiState) -> Vec<Regi
 }
 
 /// Returns the regions that a request may cover. Fails if `region[]` names an unknown one.
-pub(super) fn list_regions_and_validate_region_param(state: &ApiState, params: &Params) -> Result<Vec<RegionSource>, ApiError> {
+pub(super) fn list_regions_and_validate_region_param(
+    state: &ApiState,
+    params: &Params,
+) -> Result<Vec<RegionSource>, ApiError> {
     let mut sources = list_regions_including_local_cluster(state);
     if sources.iter().any(|source| source.link.is_none()) && params.parse_bool_flag("nested")? {
         sources.retain(|source| source.link.is_some());

@@ -9,7 +9,9 @@ use serde_json::json;
 use super::select_query_frontend_for_federated_request;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::alertmanager::silences::validate_silence_id;
-use crate::handlers::alertmanager::{tenant_alertmanager_if_enabled, read_json_body, require_alertmanager_for_request};
+use crate::handlers::alertmanager::{
+    read_json_body, require_alertmanager_for_request, tenant_alertmanager_if_enabled,
+};
 use crate::http::body::json_response;
 use crate::params::Params;
 use crate::state::SharedState;

@@ -146,7 +146,12 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
 mod tests {
     use super::*;
 
-    fn fuzzy_match_score_for_term(term: &str, text: &str, algorithm: Algorithm, threshold: f64) -> Option<f64> {
+    fn fuzzy_match_score_for_term(
+        term: &str,
+        text: &str,
+        algorithm: Algorithm,
+        threshold: f64,
+    ) -> Option<f64> {
         Search::new(&[term], threshold, algorithm, true).best_match_score(text)
     }
 
@@ -172,13 +177,23 @@ mod tests {
         // half) of the text's 8 characters. The score is divided by the squared term length, 4.
         assert_score("nc", "node_cpu", Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999));
         assert_score("é", "caféé", Some((1.0 - 3.0 / 5.0 - 0.5 / 5.0) * 0.999));
-        assert_eq!(fuzzy_match_score_for_term("nc", "node_cpu", Algorithm::Subsequence, 0.5), None, "below the threshold");
+        assert_eq!(
+            fuzzy_match_score_for_term("nc", "node_cpu", Algorithm::Subsequence, 0.5),
+            None,
+            "below the threshold"
+        );
     }
 
     #[test]
     fn jaro_winkler_search_matches_substrings_and_similar_texts() {
-        assert_eq!(fuzzy_match_score_for_term("cpu", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9));
-        assert_eq!(fuzzy_match_score_for_term("ode", "node_cpu", Algorithm::JaroWinkler, 0.0), Some(1.0 - 0.9 / 5.0));
+        assert_eq!(
+            fuzzy_match_score_for_term("cpu", "node_cpu", Algorithm::JaroWinkler, 0.0),
+            Some(1.0 - 0.9)
+        );
+        assert_eq!(
+            fuzzy_match_score_for_term("ode", "node_cpu", Algorithm::JaroWinkler, 0.0),
+            Some(1.0 - 0.9 / 5.0)
+        );
         assert_eq!(fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.0), None);
         // The textbook example of Jaro-Winkler similarity.
         let similarity = fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.9).unwrap();

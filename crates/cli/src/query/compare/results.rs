@@ -23,7 +23,8 @@ pub(super) struct SeriesLabels(pub(super) BTreeMap<String, String>);
 impl fmt::Display for SeriesLabels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let others = self.0.iter().filter(|(name, _)| *name != model::METRIC_NAME);
-        let pairs: Vec<String> = others.map(|(name, value)| format!("{name}={}", quote_go_string(value))).collect();
+        let pairs: Vec<String> =
+            others.map(|(name, value)| format!("{name}={}", quote_go_string(value))).collect();
         write!(f, "{}{{{}}}", self.0.get(model::METRIC_NAME).map_or("", String::as_str), pairs.join(", "))
     }
 }
@@ -393,8 +394,15 @@ mod tests {
     #[test]
     fn query_comparison_does_not_merge_series_that_differ_only_in_ignored_labels() {
         let two = build_range_query_results(&[("a", "1"), ("b", "2")]);
-        assert!(describe_query_result_differences(&two, &build_range_query_results(&[("c", "2"), ("d", "1")])).is_empty());
-        assert_eq!(describe_query_result_differences(&two, &build_range_query_results(&[("c", "1"), ("d", "1")])).len(), 1);
+        assert!(
+            describe_query_result_differences(&two, &build_range_query_results(&[("c", "2"), ("d", "1")]))
+                .is_empty()
+        );
+        assert_eq!(
+            describe_query_result_differences(&two, &build_range_query_results(&[("c", "1"), ("d", "1")]))
+                .len(),
+            1
+        );
         assert!(
             describe_query_result_differences(&build_range_query_results(&[("a", "1")]), &two)[0]
                 .starts_with("1 series on the old server and 2")
@@ -412,11 +420,15 @@ mod tests {
         };
         assert!(describe_query_result_differences(&histogram("1", "2"), &histogram("1", "2")).is_empty());
         assert!(
-            describe_query_result_differences(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2")
+            describe_query_result_differences(&histogram("1", "2"), &histogram("2", "1"))[0]
+                .ends_with("old 1, new 2")
         );
         assert!(
-            describe_query_result_differences(&histogram("1", "2"), &build_range_query_results(&[("a", "3")]))[0]
-                .ends_with("a histogram on the other")
+            describe_query_result_differences(
+                &histogram("1", "2"),
+                &build_range_query_results(&[("a", "3")])
+            )[0]
+            .ends_with("a histogram on the other")
         );
     }
 }

@@ -85,7 +85,11 @@ impl OpenBlock {
         range: TimeRange,
         selection: &Selection,
     ) -> Result<Option<Relabeled>, String> {
-        while self.index.next_series(position, &mut self.entry).map_err(prefix_error_with_path(&self.index_path))? {
+        while self
+            .index
+            .next_series(position, &mut self.entry)
+            .map_err(prefix_error_with_path(&self.index_path))?
+        {
             if self.entry.chunks.iter().any(|chunk| chunk_overlap(chunk, range).is_some()) {
                 let series = self.relabel_current_series(selection)?;
                 if selection.first_matching_selector(&series.labels).is_some() {
@@ -115,7 +119,8 @@ impl OpenBlock {
     }
 
     fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, String> {
-        let original = self.index.resolve_labels(&self.entry).map_err(prefix_error_with_path(&self.index_path))?;
+        let original =
+            self.index.resolve_labels(&self.entry).map_err(prefix_error_with_path(&self.index_path))?;
         selection.relabel_series(original, &self.block.external, &self.block.series_replica_labels)
     }
 

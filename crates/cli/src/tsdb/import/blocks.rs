@@ -19,7 +19,7 @@ use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
 use super::source::{
-    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, time_range_covering_both, intersect_ranges,
+    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, intersect_ranges, time_range_covering_both,
 };
 use super::target_replicas::TargetReplicaCheck;
 

@@ -104,7 +104,9 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
         // Deleting a block removes its `meta.json` first, so a marked block without that file is
         // partly deleted.
         if mark.is_some() && !path_exists(&dir.join(META))? {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
+            catalog
+                .notes
+                .push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
             continue;
         }
         let block = read_block_meta(dir, policy)?;
@@ -113,7 +115,9 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
             continue;
         }
         if block.meta.is_deletable {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
+            catalog
+                .notes
+                .push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
             continue;
         }
 
@@ -359,7 +363,8 @@ fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<S
 
     let mut nested = Vec::new();
     for dir in sorted_dir_entries(source)? {
-        let is_other = blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name_of_path(&dir).as_str());
+        let is_other =
+            blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name_of_path(&dir).as_str());
         if is_other && contains_blocks(&dir, MAX_PREFIX_DEPTH)? {
             nested.push(file_name_of_path(&dir));
         }
@@ -369,7 +374,11 @@ fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<S
 
 fn contains_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
     // Skip `lost+found`, because only root can list it.
-    if depth == 0 || !dir.is_dir() || file_name_of_path(dir).contains(".tmp") || file_name_of_path(dir) == "lost+found" {
+    if depth == 0
+        || !dir.is_dir()
+        || file_name_of_path(dir).contains(".tmp")
+        || file_name_of_path(dir) == "lost+found"
+    {
         return Ok(false);
     }
     for entry in sorted_dir_entries(dir)? {

@@ -131,7 +131,9 @@ impl Endpoint {
 }
 
 /// Parses the values of `--header`.
-pub(in crate::tsdb) fn parse_http_header_flags(headers: &[String]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+pub(in crate::tsdb) fn parse_http_header_flags(
+    headers: &[String],
+) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let parse = |header: &String| {
         let pair = header.split_once('=');
         let pair = pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
@@ -147,7 +149,10 @@ pub(in crate::tsdb) async fn read_response_body(
     let mut body = Vec::new();
     while let Some(piece) = response.next_chunk().await? {
         if body.len() + piece.len() > limit {
-            return Err(format!("the response is larger than {}", model::size::format_byte_size(limit as u64)));
+            return Err(format!(
+                "the response is larger than {}",
+                model::size::format_byte_size(limit as u64)
+            ));
         }
         body.extend_from_slice(&piece);
     }
@@ -214,7 +219,8 @@ impl Client {
         series: &[Series],
         parse: impl Fn(&Value) -> Option<T>,
     ) -> Result<T, String> {
-        let body = formats::snappy::compress_snappy_block(&import::encode_import_request(series)).map_err(|error| error.to_string())?;
+        let body = formats::snappy::compress_snappy_block(&import::encode_import_request(series))
+            .map_err(|error| error.to_string())?;
         let body = Bytes::from(body);
         let data = self.endpoint.retry_with_backoff(|| self.request_without_retry(path, Some(&body))).await;
         self.parse_response(path, data, parse)
@@ -275,7 +281,10 @@ impl Client {
                 checksum: u64::from_str_radix(item[1].as_str()?, 16).ok()?,
             })
         };
-        self.post_series("checksums", series, |data| parse_json_array_of_exact_length(data, series.len(), digest)).await
+        self.post_series("checksums", series, |data| {
+            parse_json_array_of_exact_length(data, series.len(), digest)
+        })
+        .await
     }
 
     pub(super) async fn compare_with_stored_series(
@@ -293,8 +302,10 @@ impl Client {
                 first_other: item["firstOther"].as_i64(),
             })
         };
-        self.post_series("compare", series, |data| parse_json_array_of_exact_length(data, series.len(), comparison))
-            .await
+        self.post_series("compare", series, |data| {
+            parse_json_array_of_exact_length(data, series.len(), comparison)
+        })
+        .await
     }
 }
 
@@ -313,7 +324,8 @@ fn parse_label_matcher_json(matcher: &Value) -> Option<Matcher> {
 }
 
 fn parse_retention_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
-    let matchers = rule["matchers"].as_array()?.iter().map(parse_label_matcher_json).collect::<Option<_>>()?;
+    let matchers =
+        rule["matchers"].as_array()?.iter().map(parse_label_matcher_json).collect::<Option<_>>()?;
     Some((matchers, rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN)))
 }
 

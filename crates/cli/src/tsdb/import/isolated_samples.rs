@@ -53,7 +53,9 @@ impl IsolatedSampleFinder {
                     // time) if this one merely repeats its timestamp, as in a duplicated chunk.
                     self.found.pop_if(|(last, _)| *last == previous && previous != timestamp);
                 }
-                _ if is_staleness_marker_at_position(chunk, position) => self.found.push((timestamp, model::stale_nan())),
+                _ if is_staleness_marker_at_position(chunk, position) => {
+                    self.found.push((timestamp, model::stale_nan()))
+                }
                 _ => self.found.push((timestamp, chunk.values[position])),
             }
         }

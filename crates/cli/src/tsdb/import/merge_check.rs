@@ -56,13 +56,15 @@ pub(super) fn find_ha_replica_merge_error(merged: &SeriesData, replicas: &[&Seri
     let replicas: Vec<Vec<i64>> = replicas.iter().map(|replica| non_stale_timestamps(replica)).collect();
 
     for replica in &replicas {
-        if let Some(run) =
-            replica.windows(GAP_SAMPLES).find(|run| count_timestamps_between_first_and_last(&merged, run) == 0)
+        if let Some(run) = replica
+            .windows(GAP_SAMPLES)
+            .find(|run| count_timestamps_between_first_and_last(&merged, run) == 0)
         {
             return Some(format!("has a gap at {} that a replica could fill", format_rfc3339(run[0])));
         }
         for run in replica.as_chunks::<DENSITY_SAMPLES>().0.iter().filter(|run| is_evenly_spaced(*run)) {
-            let densest = replicas.iter().map(|other| count_timestamps_between_first_and_last(other, run)).max()?;
+            let densest =
+                replicas.iter().map(|other| count_timestamps_between_first_and_last(other, run)).max()?;
             if count_timestamps_between_first_and_last(&merged, run) > densest + densest * 3 / 4 {
                 return Some(format!("is doubled at {}", format_rfc3339(run[0])));
             }

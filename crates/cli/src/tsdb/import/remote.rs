@@ -137,8 +137,11 @@ impl RemoteRead {
         range: TimeRange,
         emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
-        let body = remote_read::encode_streamed_remote_read_request(range, &self.matchers_to_send_to_endpoint(selector_index)?)
-            .map_err(|error| self.format_remote_read_error(error))?;
+        let body = remote_read::encode_streamed_remote_read_request(
+            range,
+            &self.matchers_to_send_to_endpoint(selector_index)?,
+        )
+        .map_err(|error| self.format_remote_read_error(error))?;
         let body = Bytes::from(body);
         let response =
             self.runtime.block_on(self.endpoint.retry_with_backoff(|| self.send_read_request(&body)));
@@ -237,7 +240,8 @@ impl RemoteRead {
     ) -> Result<(), String> {
         let body = self.runtime.block_on(read_response_body(response, MAX_SAMPLES_BYTES));
         let decoded = body.and_then(|body| {
-            remote_read::decode_remote_read_response(&body, MAX_SAMPLES_BYTES).map_err(|error| error.to_string())
+            remote_read::decode_remote_read_response(&body, MAX_SAMPLES_BYTES)
+                .map_err(|error| error.to_string())
         });
         let hint = "check the URL; if a response is too large, import in parts with --match";
         let batch = decoded.map_err(|error| self.format_remote_read_error(format!("{error}; {hint}")))?.batch;
@@ -254,7 +258,13 @@ impl RemoteRead {
 
         selected.sort_by_cached_key(|(labels, _)| SeriesKey::from_labels(labels));
         for (labels, series) in selected {
-            emit(SeriesData { labels, ..formats::import::extract_series_samples_from_batch(&batch, series, range) }, 0)?;
+            emit(
+                SeriesData {
+                    labels,
+                    ..formats::import::extract_series_samples_from_batch(&batch, series, range)
+                },
+                0,
+            )?;
         }
         Ok(())
     }

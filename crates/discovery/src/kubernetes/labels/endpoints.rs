@@ -51,7 +51,13 @@ impl Views {
         self.add_targets_for_uncovered_pod_ports(&common, &seen, &source, targets);
     }
 
-    fn add_endpoints_address_labels(&self, labels: &mut MetaLabels, address: &Address, port: &SubsetPort, ready: &str) {
+    fn add_endpoints_address_labels(
+        &self,
+        labels: &mut MetaLabels,
+        address: &Address,
+        port: &SubsetPort,
+        ready: &str,
+    ) {
         labels
             .set("endpoint_port_name", &*port.name)
             .set("endpoint_port_protocol", &*port.protocol)
@@ -186,7 +192,9 @@ impl Views {
 }
 
 /// Returns the containers of a pod, each with whether it is an init container.
-fn regular_and_init_containers(pod: &Pod) -> impl Iterator<Item = (&crate::kubernetes::objects::Container, bool)> {
+fn regular_and_init_containers(
+    pod: &Pod,
+) -> impl Iterator<Item = (&crate::kubernetes::objects::Container, bool)> {
     let init = pod.spec.init_containers.iter().map(|container| (container, true));
     pod.spec.containers.iter().map(|container| (container, false)).chain(init)
 }

@@ -102,7 +102,10 @@ pub(super) fn advance_escaping_context_over_js_code(context: &mut Context, text:
 
 /// Advances the template's escaping context over a JavaScript string, template literal or regular
 /// expression.
-pub(super) fn advance_escaping_context_over_js_literal(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn advance_escaping_context_over_js_literal(
+    context: &mut Context,
+    text: &str,
+) -> TransitionResult {
     let mut in_char_class = false;
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
@@ -134,5 +137,9 @@ pub(super) fn advance_escaping_context_over_js_literal(context: &mut Context, te
             _ => {}
         }
     }
-    if in_char_class { Err(format!("unfinished JS regexp charset: {}", quote_go_string(text))) } else { Ok(text.len()) }
+    if in_char_class {
+        Err(format!("unfinished JS regexp charset: {}", quote_go_string(text)))
+    } else {
+        Ok(text.len())
+    }
 }

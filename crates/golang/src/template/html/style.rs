@@ -53,7 +53,8 @@ pub(super) fn update_escape_context_in_css_string(context: &mut Context, text: &
             return Ok(offset + 1);
         }
         if c == '\\' {
-            let unfinished = || format!("unfinished escape sequence in CSS string: {}", crate::quote_go_string(text));
+            let unfinished =
+                || format!("unfinished escape sequence in CSS string: {}", crate::quote_go_string(text));
             after_escape = offset + 1 + chars.next().ok_or_else(unfinished)?.1.len_utf8();
         }
     }

@@ -64,8 +64,8 @@ impl CredentialChain<'_> {
         secret: &str,
     ) -> Result<Keys, ApiError> {
         let keys = self.api.send(request).await.and_then(|page| {
-            let response =
-                xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(ApiError::from_message)?;
+            let response = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body))
+                .map_err(ApiError::from_message)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
             Keys::from_credentials_response(credentials.unwrap_or(&Value::Null), "SessionToken")

@@ -1,7 +1,7 @@
 //! Tests of the credential chain against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_urlencoded_form_body, http_response_with_status};
+use crate::auth::mock::{Mock, http_response_with_status, parse_urlencoded_form_body};
 use crate::test_server::response_whose_body_never_arrives;
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
@@ -111,7 +111,8 @@ async fn credential_sources_are_tried_in_aws_sdk_order() {
     assert_eq!(resolve_aws_access_key_id(&mock, profile.clone()).await, "STATIC");
     let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
     assert_eq!(
-        resolve_aws_access_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
+        resolve_aws_access_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys })
+            .await,
         "CONFIG>c"
     );
     assert_eq!(parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
@@ -181,7 +182,8 @@ async fn unusable_aws_credential_source_never_falls_back_to_the_instance_role() 
 async fn an_unreadable_config_file_is_skipped() {
     let mock = start_mock_with_aws_profiles().await;
     assert_eq!(
-        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static"))
+            .await,
         "STATIC"
     );
 }
@@ -189,14 +191,19 @@ async fn an_unreadable_config_file_is_skipped() {
 #[tokio::test]
 async fn imdsv1_is_used_if_no_session_token_is_available() {
     for code in [403, 404, 405, 0] {
-        let respond = move || if code == 0 { response_whose_body_never_arrives() } else { http_response_with_status(code, "") };
+        let respond = move || {
+            if code == 0 { response_whose_body_never_arrives() } else { http_response_with_status(code, "") }
+        };
         let mock =
             Mock::start_with_overrides(move |request| (request.uri == "/latest/api/token").then(respond))
                 .await;
         assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE", "{code}");
         if code != 0 {
-            let error =
-                resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
+            let error = resolve_aws_access_key_id(
+                &mock,
+                mock_aws_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true"),
+            )
+            .await;
             assert!(error.contains(&format!("HTTP status {code}")), "{error}");
         }
     }
@@ -219,7 +226,9 @@ async fn expired_aws_credentials_are_accepted_only_from_the_instance_metadata_se
     mock.clock.advance(Duration::from_secs(3600));
     assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
     assert!(
-        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role"))
+            .await
+            .contains("expired already")
     );
 }
 

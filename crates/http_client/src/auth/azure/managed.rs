@@ -107,6 +107,10 @@ pub(super) async fn token_from_arc_challenge(
     };
 
     let key = read_credentials_file(file).await?;
-    fetch_access_token(api, request.with_header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()])
-        .await
+    fetch_access_token(
+        api,
+        request.with_header("authorization", &format!("Basic {}", key.trim()))?,
+        &[key.trim()],
+    )
+    .await
 }

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use super::*;
 use crate::api::Request;
 use crate::auth::mock::{
-    Mock, encode_pem, parse_urlencoded_form_body, http_response_with_status, test_private_key_pem, test_public_key,
-    verify_jwt,
+    Mock, encode_pem, http_response_with_status, parse_urlencoded_form_body, test_private_key_pem,
+    test_public_key, verify_jwt,
 };
 use crate::test_server::RecordedRequest;
 
@@ -84,16 +84,20 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
         ("MSI_ENDPOINT=$URL/token MSI_SECRET=m", "/token?api-version=2017-09-01&", "secret", "m"),
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
-        let sent =
-            fetch_azure_token_and_capture_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
+        let sent = fetch_azure_token_and_capture_request(&mock, Credential::ManagedIdentity, variables)
+            .await
+            .unwrap();
         assert_eq!(sent.uri.clone() + &String::from_utf8_lossy(&sent.body), format!("{uri}{RESOURCE}"));
         assert_eq!(sent.header(header), value);
     }
 
-    let error =
-        fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
-            .await
-            .unwrap_err();
+    let error = fetch_azure_token_and_capture_request(
+        &mock,
+        Credential::Sdk,
+        &format!("{IDS} MSI_ENDPOINT=$URL/token"),
+    )
+    .await
+    .unwrap_err();
     assert!(error.contains("Cloud Shell cannot select"), "{error}");
 }
 
@@ -138,26 +142,33 @@ async fn certificate_credential_sends_a_signed_assertion() {
     let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand_placeholders(file).into()).to_vec();
     let certificate = Certificate { files, has_password: false, send_chain: true };
 
-    let sent = fetch_azure_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
-        .await
-        .unwrap();
+    let sent =
+        fetch_azure_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
+            .await
+            .unwrap();
     let (header, claims) = verify_jwt(&parse_urlencoded_form_body(&sent)["client_assertion"]);
     assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, test_public_key())));
     assert_eq!(header["x5c"], json!([STANDARD.encode(test_public_key()), STANDARD.encode("issuer")]));
     assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
 
     let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });
-    assert!(fetch_azure_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
+    assert!(
+        fetch_azure_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12)
+    );
 }
 
 #[tokio::test]
 async fn client_secret_is_redacted_from_azure_token_errors() {
     let mock = Mock::start_with_overrides(|request| {
-        Some(http_response_with_status(401, format!("AADSTS7000215 {:?}", parse_urlencoded_form_body(request))))
+        Some(http_response_with_status(
+            401,
+            format!("AADSTS7000215 {:?}", parse_urlencoded_form_body(request)),
+        ))
     })
     .await;
-    let error = fetch_azure_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
-        .await
-        .unwrap_err();
+    let error =
+        fetch_azure_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
+            .await
+            .unwrap_err();
     assert!(error.contains("AADSTS7000215") && !error.contains("canary"), "{error}");
 }

@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::auth::aws::Account;
-use crate::auth::mock::{Mock, signing_key_id, http_response_with_status};
+use crate::auth::mock::{Mock, http_response_with_status, signing_key_id};
 use crate::auth::{azure, google};
 use crate::request_client::{CallError, OutboundRequest, RequestClient};
-use crate::test_server::{Server, redirect_response, prometheus_text_format_response};
+use crate::test_server::{Server, prometheus_text_format_response, redirect_response};
 
 fn client_with_cloud_auth_provider(mock: &Mock, provider: Provider) -> RequestClient {
-    let http = HttpConfig { auth: provider.into_cloud_auth_with_env_proxy(&|_| None), ..HttpConfig::default() };
+    let http =
+        HttpConfig { auth: provider.into_cloud_auth_with_env_proxy(&|_| None), ..HttpConfig::default() };
     RequestClient::new(&http, "test", mock.clock.clone())
 }
 
@@ -55,7 +56,10 @@ async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
     is_down.store(false, Ordering::SeqCst);
     for seconds in [1, 3000, 300] {
         mock.clock.advance(Duration::from_secs(seconds));
-        assert_eq!(send_test_post_request(&client, url.clone()).await.unwrap(), [Secret::new("session-token")]);
+        assert_eq!(
+            send_test_post_request(&client, url.clone()).await.unwrap(),
+            [Secret::new("session-token")]
+        );
     }
 
     let requests = mock.server.take_requests();

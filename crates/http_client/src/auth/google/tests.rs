@@ -28,7 +28,9 @@ fn google_user_credentials_json(path: &str) -> Value {
 #[tokio::test]
 async fn google_default_credentials_are_searched_in_order_of_precedence() {
     let mock = Mock::start().await;
-    assert!(fetch_google_token_and_quota_project(&mock, None, "").await.unwrap().starts_with("/computeMetadata/"));
+    assert!(
+        fetch_google_token_and_quota_project(&mock, None, "").await.unwrap().starts_with("/computeMetadata/")
+    );
     assert!(mock.server.take_requests()[0].uri.ends_with("?scopes=write"));
 
     mock.write_file(
@@ -39,7 +41,10 @@ async fn google_default_credentials_are_searched_in_order_of_precedence() {
 
     let named = "GOOGLE_APPLICATION_CREDENTIALS=$DIR/named.json";
     assert!(
-        fetch_google_token_and_quota_project(&mock, None, named).await.unwrap_err().contains("named.json: No such file")
+        fetch_google_token_and_quota_project(&mock, None, named)
+            .await
+            .unwrap_err()
+            .contains("named.json: No such file")
     );
     mock.write_file("named.json", &google_user_credentials_json("/named/token").to_string());
     assert_eq!(fetch_google_token_and_quota_project(&mock, None, named).await.unwrap(), "/named/token");
@@ -70,7 +75,10 @@ async fn google_service_account_credentials_send_a_signed_jwt_assertion() {
     );
 
     file["universe_domain"] = "example.com".into();
-    assert_eq!(verify_jwt(&fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap()).1["sub"], "a@b");
+    assert_eq!(
+        verify_jwt(&fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap()).1["sub"],
+        "a@b"
+    );
 }
 
 #[tokio::test]
@@ -90,11 +98,13 @@ async fn google_external_account_tokens_are_exchanged_and_service_accounts_imper
         assert_eq!(["subject_token", "audience", "scope"].map(|name| &*form[name]), ["jwt", "pool", "write"]);
     }
 
-    let by_user =
-        json!({"type": "impersonated_service_account", "source_credentials": google_user_credentials_json("/token")});
+    let by_user = json!({"type": "impersonated_service_account", "source_credentials": google_user_credentials_json("/token")});
     for mut file in [file.clone(), by_user] {
         file["service_account_impersonation_url"] = "$URL/impersonate".into();
-        assert_eq!(fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap(), "impersonated");
+        assert_eq!(
+            fetch_google_token_and_quota_project(&mock, Some(&file), "").await.unwrap(),
+            "impersonated"
+        );
         let request = mock.server.take_requests().pop().unwrap();
         assert_eq!(request.header("authorization"), "Bearer /token");
         assert_eq!(serde_json::from_slice::<Value>(&request.body).unwrap()["scope"], json!(["write"]));
@@ -107,6 +117,7 @@ async fn google_external_account_tokens_are_exchanged_and_service_accounts_imper
             .unwrap_err()
             .contains("key.json: only a credential_source with")
     );
-    let unknown = fetch_google_token_and_quota_project(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
+    let unknown =
+        fetch_google_token_and_quota_project(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
     assert!(unknown.contains("type \"other\" are not supported"), "{unknown}");
 }

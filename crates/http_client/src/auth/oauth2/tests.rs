@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::auth::mock::{
-    Mock, parse_urlencoded_form_body, http_response_with_status, test_private_key_pem, verify_jwt,
+    Mock, http_response_with_status, parse_urlencoded_form_body, test_private_key_pem, verify_jwt,
 };
 use crate::config::TlsConfig;
 use crate::secret::Source;

@@ -105,7 +105,8 @@ impl FanOut<'_> {
         }
 
         self.budget.mark_timed_out();
-        let location = super::region_name_of_shards(self.reader, &shards).map(|name| format!(" in region {name}"));
+        let location =
+            super::region_name_of_shards(self.reader, &shards).map(|name| format!(" in region {name}"));
         Err(QueryError::Timeout(format!(
             "query timed out in expression evaluation{}",
             location.unwrap_or_default()
@@ -118,7 +119,9 @@ impl FanOut<'_> {
         shards: &[ShardId],
         failure: Failure,
     ) -> Result<RequestOutcome, QueryError> {
-        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return Err(failure.into()) };
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else {
+            return Err(failure.into());
+        };
         let message = format!("region {region} returned an error: {}", failure.message);
         if let Some(missing_regions) =
             self.missing_regions.filter(|_| self.may_omit_shards_from_result(shards))

@@ -4,7 +4,10 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions, plan_query_with_series_shared_across_nodes};
+use engine::distribute::{
+    Part, Partial, Plan, Pushdown, evaluate_pushed_down_subexpressions,
+    plan_query_with_series_shared_across_nodes,
+};
 use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
@@ -105,9 +108,13 @@ impl Rounds<'_> {
     }
 
     fn build_distributed_query_plan(&self, pushdown: Pushdown) -> Result<Plan, Failure> {
-        Ok(plan_query_with_series_shared_across_nodes(self.expr, self.grid, self.context, pushdown, &|matchers| {
-            self.global_metrics.may_select_global_rule_metric(matchers)
-        })?)
+        Ok(plan_query_with_series_shared_across_nodes(
+            self.expr,
+            self.grid,
+            self.context,
+            pushdown,
+            &|matchers| self.global_metrics.may_select_global_rule_metric(matchers),
+        )?)
     }
 
     fn build_pushdown_request(&self, parts: &[Part]) -> FanOutRequest {
@@ -153,7 +160,12 @@ fn merge_responses_and_finish_query(
         moved.add_network_traffic(transfer_stats(&series));
         let source = raw.merged_raw_series_source(series).map_err(Failure::from)?;
         merged
-            .merge(evaluate_pushed_down_subexpressions(plan.pushed_down_subexpressions(), &source, context, 0)?)
+            .merge(evaluate_pushed_down_subexpressions(
+                plan.pushed_down_subexpressions(),
+                &source,
+                context,
+                0,
+            )?)
             .map_err(Failure::from)?;
     }
 

@@ -9,7 +9,8 @@ use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetad
 use serde::Deserialize;
 
 use super::json::{
-    QuotedFloat, format_ms_as_decimal_seconds, format_selector, invalid_response_error, is_legacy_label_name, seconds_to_ms,
+    QuotedFloat, format_ms_as_decimal_seconds, format_selector, invalid_response_error, is_legacy_label_name,
+    seconds_to_ms,
 };
 use super::session::{Params, Session};
 use crate::StoreKind;

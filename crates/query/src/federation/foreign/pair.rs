@@ -51,7 +51,9 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
 
         // Stop waiting for a replica that was already too slow for the previous query, so that it
         // does not delay every query.
-        while !server.is_lagging.load(Ordering::Relaxed) && is_replica_responding_to_probe(server, tenant).await {
+        while !server.is_lagging.load(Ordering::Relaxed)
+            && is_replica_responding_to_probe(server, tenant).await
+        {
             sleep(config.hedge_after).await;
         }
     };

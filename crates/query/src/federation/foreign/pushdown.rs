@@ -336,7 +336,9 @@ mod tests {
     #[test]
     fn pushdown_results_with_misaligned_steps_or_overflowing_averages_are_rejected() {
         let grid = StepGrid::for_range_query(1_500, 3_500, 2_000);
-        let read = |op, point| convert_series_to_aggregation_group(&Labels::empty(), std::iter::once(point), op, grid);
+        let read = |op, point| {
+            convert_series_to_aggregation_group(&Labels::empty(), std::iter::once(point), op, grid)
+        };
 
         assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
         for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {

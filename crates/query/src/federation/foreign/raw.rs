@@ -152,14 +152,14 @@ impl Session<'_> {
         range: TimeRange,
         charge: &mut MemoryCharge,
     ) -> Result<Vec<RawSeries>, Failure> {
-        let streamed =
-            remote_read::encode_streamed_remote_read_request(range, matchers).map_err(invalid_response_error)?;
+        let streamed = remote_read::encode_streamed_remote_read_request(range, matchers)
+            .map_err(invalid_response_error)?;
         let (response, _body_charge) = match self.send_remote_read(streamed).await {
             // Prometheus can abort a streamed response whose range ends within deleted samples, so
             // retry without streaming.
             Err(failure) if is_aborted_remote_read_stream(&failure) => {
-                let unstreamed =
-                    remote_read::encode_remote_read_request(range, matchers).map_err(invalid_response_error)?;
+                let unstreamed = remote_read::encode_remote_read_request(range, matchers)
+                    .map_err(invalid_response_error)?;
                 self.send_remote_read(unstreamed).await?
             }
             outcome => outcome?,
@@ -204,12 +204,16 @@ impl Session<'_> {
         let limit = self.server.link.context.max_response_bytes;
         transient.charge_bytes_to_query_budget(2 * declared_bytes.min(limit))?;
 
-        let batch = remote_read::decode_remote_read_response(body, limit).map_err(invalid_response_error)?.batch;
+        let batch =
+            remote_read::decode_remote_read_response(body, limit).map_err(invalid_response_error)?.batch;
         let mut builder = LabelsBuilder::new();
         let mut parsed = Vec::with_capacity(batch.series.len());
         for series in &batch.series {
             let labels = batch.series_labels(series, &mut builder).map_err(invalid_response_error)?;
-            let data = SeriesData { labels, ..formats::import::extract_series_samples_from_batch(&batch, series, range) };
+            let data = SeriesData {
+                labels,
+                ..formats::import::extract_series_samples_from_batch(&batch, series, range)
+            };
             charge.charge_bytes_to_query_budget(formats::import::estimate_memory_bytes(&data))?;
             parsed.push(RawSeries::Samples(data));
         }
@@ -317,7 +321,9 @@ fn format_range_selector(matchers: &[Matcher], range: TimeRange) -> String {
 
 fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result<Vec<RawSeries>, Failure> {
     let mut parsed = Vec::new();
-    while let Some((frame, length)) = remote_read::decode_remote_read_frame(body).map_err(invalid_response_error)? {
+    while let Some((frame, length)) =
+        remote_read::decode_remote_read_frame(body).map_err(invalid_response_error)?
+    {
         charge.charge_bytes_to_query_budget(length + frame.len() * size_of::<RawSeries>())?;
         body = &body[length..];
         for mut series in frame {

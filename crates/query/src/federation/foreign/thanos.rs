@@ -124,7 +124,10 @@ mod tests {
 
     #[test]
     fn series_without_gaps_need_no_staleness_query() {
-        assert!(query_steps_covering_sample_gaps(&[series_with_samples_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
+        assert!(
+            query_steps_covering_sample_gaps(&[series_with_samples_at_seconds(&[0, 15, 30, 45])], 59_000)
+                .is_none()
+        );
         assert_eq!(
             query_steps_covering_sample_gaps(&[series_with_samples_at_seconds(&[0, 15, 30, 45])], 100_500)
                 .unwrap()
@@ -138,7 +141,8 @@ mod tests {
         let mut data = series_with_samples_at_seconds(&[0, 15, 30, 200, 215, 230, 400, 415]);
         insert_staleness_markers_into_gaps(&mut data, &[20_000, 260_000, 275_000, 440_000], 500_000);
 
-        let markers = (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index));
+        let markers =
+            (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index));
         assert_eq!(markers.map(|index| data.timestamps[index]).collect::<Vec<_>>(), [245_000, 430_000]);
     }
 }

@@ -62,7 +62,13 @@ impl RegionTransport for MockRegion {
             source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
             let fragment = engine::distribute::Fragment::decode(&request)?;
             let context = fragment.eval_context(model::seam::QueryBudget::unlimited());
-            Ok(engine::distribute::evaluate_pushed_down_subexpressions(&fragment.parts, &source, &context, 0)?.encode())
+            Ok(engine::distribute::evaluate_pushed_down_subexpressions(
+                &fragment.parts,
+                &source,
+                &context,
+                0,
+            )?
+            .encode())
         })
     }
 }
@@ -106,7 +112,10 @@ fn query_frontend_over_two_regions(is_lab_required: bool) -> (Frontend, Arc<Mock
     query_frontend_over_two_regions_with_mock(Arc::default(), is_lab_required)
 }
 
-fn query_frontend_over_two_regions_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+fn query_frontend_over_two_regions_with_mock(
+    lab: Arc<MockRegion>,
+    is_lab_required: bool,
+) -> (Frontend, Arc<MockRegion>) {
     let region = |name: &str, mock: Arc<MockRegion>, required| Region {
         name: name.to_owned(),
         label: Some(name.to_owned()),
@@ -166,7 +175,8 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 
     // Tokio's paused clock advances only while no task is running.
     tokio::time::pause();
-    let mut query = std::pin::pin!(run_instant_query_and_return_warnings(&frontend, "sum(up)", Some(25 * SECOND)));
+    let mut query =
+        std::pin::pin!(run_instant_query_and_return_warnings(&frontend, "sum(up)", Some(25 * SECOND)));
     assert!(timeout(19 * SECOND, &mut query).await.is_err());
     tokio::time::advance(SECOND).await;
     tokio::time::resume();
@@ -197,7 +207,10 @@ async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
     let lab =
         MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
     let (frontend, _) = query_frontend_over_two_regions_with_mock(Arc::new(lab), false);
-    let warnings = run_instant_query_and_return_warnings(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
+    let warnings =
+        run_instant_query_and_return_warnings(&frontend, "sum(up * on () group_left count(up))", None)
+            .await
+            .unwrap();
     assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
 }
 

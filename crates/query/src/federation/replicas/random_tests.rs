@@ -94,7 +94,8 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         // each replica has at most one sample, the scrape interval is unknown and the tolerance
         // does not apply.
         let tolerance = (resets as i64 + 1) * 2 * (2 * INTERVAL + skew.abs());
-        let loss = counter_increase_without_extrapolation(&all_scrapes) - counter_increase_without_extrapolation(&merged);
+        let loss = counter_increase_without_extrapolation(&all_scrapes)
+            - counter_increase_without_extrapolation(&merged);
         let has_interval = first.len().max(second.len()) > 1;
         assert!(loss >= 0.0 && (loss <= tolerance as f64 || !has_interval), "seed {seed}: {loss}");
     }

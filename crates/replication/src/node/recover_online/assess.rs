@@ -38,7 +38,9 @@ pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> 
 
 fn can_win_raft_election_among_survivors(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
     let grants_vote = |id: u64| {
-        survivors.iter().any(|log| log.replica == id && last_raft_log_term_and_index(log) <= last_raft_log_term_and_index(candidate))
+        survivors.iter().any(|log| {
+            log.replica == id && last_raft_log_term_and_index(log) <= last_raft_log_term_and_index(candidate)
+        })
     };
     let mut voter_sets = candidate.membership.get_joint_config().iter();
 
@@ -87,9 +89,18 @@ mod tests {
             Assessment::NoSurvivor
         );
         for (case, logs) in [
-            ("a learner is ahead", [build_test_raft_log_summary(4, 1, 9, three), build_test_raft_log_summary(1, 1, 5, three)]),
-            ("the term counts first", [build_test_raft_log_summary(1, 2, 6, five), build_test_raft_log_summary(2, 1, 9, five)]),
-            ("one of two quorums", [build_test_raft_log_summary(1, 1, 9, joint), build_test_raft_log_summary(4, 1, 8, joint)]),
+            (
+                "a learner is ahead",
+                [build_test_raft_log_summary(4, 1, 9, three), build_test_raft_log_summary(1, 1, 5, three)],
+            ),
+            (
+                "the term counts first",
+                [build_test_raft_log_summary(1, 2, 6, five), build_test_raft_log_summary(2, 1, 9, five)],
+            ),
+            (
+                "one of two quorums",
+                [build_test_raft_log_summary(1, 1, 9, joint), build_test_raft_log_summary(4, 1, 8, joint)],
+            ),
         ] {
             assert_eq!(
                 assess_group_for_recovery(&logs, Subject::Meta),

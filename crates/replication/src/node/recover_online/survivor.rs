@@ -48,7 +48,10 @@ pub(crate) async fn respond_to_quorum_recovery_request(
     }
 }
 
-fn list_raft_log_states_for_recovery(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+fn list_raft_log_states_for_recovery(
+    local: &LocalShards,
+    removed: &[NodeId],
+) -> Result<Vec<ReplicaLog>, Failure> {
     let context = &local.context;
     let cluster = context.cluster_state()?;
     if removed.iter().any(|node| cluster.members.contains_key(node)) {
@@ -126,7 +129,10 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
 
 /// Appends a membership entry that no leader has proposed. Raft uses the newest membership in the log, so the replica then elects
 /// itself and commits all that it has. A crash leaves either the old membership or the new one.
-async fn append_single_voter_membership_entry(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
+async fn append_single_voter_membership_entry(
+    context: &Context,
+    expected: &ReplicaLog,
+) -> Result<(), ReplicationError> {
     let replica = expected.replica;
     let failed = |reason: &dyn std::fmt::Display| {
         ReplicationError::raft_group_error(format!("replica {replica}"), reason)

@@ -5,7 +5,10 @@ use AggregationOutput::{Increase, Max, Total};
 
 const DAY_MINUTES: i64 = DAY / MINUTE;
 
-fn clone_aggregation_with_edit(spec: &Aggregation, change: impl FnOnce(&mut Aggregation)) -> Arc<Aggregation> {
+fn clone_aggregation_with_edit(
+    spec: &Aggregation,
+    change: impl FnOnce(&mut Aggregation),
+) -> Arc<Aggregation> {
     let mut spec = spec.clone();
     change(&mut spec);
     Arc::new(spec)
@@ -108,15 +111,18 @@ async fn switching_aggregation_inputs_never_lowers_the_total_and_protects_the_ne
         let blue = aggregation_dropping_pod_label(&["m{pod='blue'}"], &[Total]);
         let mut world = Harness::default();
         world.write_counter_samples(&test_series_labels_with_pod("blue"), -3 * DAY_MINUTES + 1..1);
-        world.write_counter_samples(&test_series_labels_with_pod("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
+        world.write_counter_samples(
+            &test_series_labels_with_pod("green"),
+            -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9,
+        );
         world.insert_sample(&test_series_labels_with_pod("green"), START - 5000, Float(9.0));
         world.insert_sample(&test_series_labels_with_pod("green"), START - 2 * DAY + 30_000, Float(50.0));
         world.evaluate_aggregation_each_minute(&blue, 0..5).await;
 
-        let green =
-            clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]), |spec| {
-                spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash()))
-            });
+        let green = clone_aggregation_with_edit(
+            &aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]),
+            |spec| spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash())),
+        );
         world.evaluate_aggregation_each_minute(&green, 5..10).await;
         assert!(
             world.last_value_of_total_output() >= 4320.0
@@ -165,7 +171,10 @@ async fn samples_too_late_for_aggregation_are_counted_and_kept_until_the_latenes
     world.write_counter_samples(&test_series_labels_with_pod("a"), -DAY_MINUTES..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     world.write_counter_samples(&test_series_labels_with_pod("late"), -300..-290);
-    world.write_counter_samples(&test_series_labels_with_pod("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
+    world.write_counter_samples(
+        &test_series_labels_with_pod("imported"),
+        -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5,
+    );
     world.evaluate_aggregation_each_minute(&spec, 1..10).await;
     assert_eq!(
         (
@@ -334,7 +343,9 @@ async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_t
 
     let more_metrics = aggregation_dropping_pod_label(&["m{pod='a'}", "n"], &[Total]);
     world.evaluate_aggregation_each_minute(&more_metrics, 1..4).await;
-    let added = world.stored_non_stale_samples_of_series(&Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"));
+    let added = world.stored_non_stale_samples_of_series(
+        &Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"),
+    );
     assert_eq!(
         (
             world.last_value_of_total_output(),
@@ -377,10 +388,10 @@ async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
 #[tokio::test]
 async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
     let first = aggregation_dropping_pod_label(&["m"], &[Total]);
-    let second =
-        clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m:1m_without_pod_total"], &[Max]), |spec| {
-            spec.without.clear()
-        });
+    let second = clone_aggregation_with_edit(
+        &aggregation_dropping_pod_label(&["m:1m_without_pod_total"], &[Max]),
+        |spec| spec.without.clear(),
+    );
     let mut world = Harness::default();
     let mut other_cache = AggregationCache::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), -9..1);
@@ -393,8 +404,9 @@ async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
         std::mem::swap(&mut world.cache, &mut other_cache);
     }
 
-    let maxima =
-        world.stored_non_stale_samples_of_series(&Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total:1m_max"));
+    let maxima = world.stored_non_stale_samples_of_series(
+        &Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total:1m_max"),
+    );
     assert_eq!(
         Vec::from_iter(maxima.into_iter().map(|(_, value)| value)),
         world.aggregation_output_values("total")
@@ -442,9 +454,10 @@ fn aggregation_by_labels_keeps_the_le_label_of_classic_histograms() {
 
 #[test]
 fn rule_that_reads_expired_aggregation_inputs_gets_a_warning() {
-    let aggregation = clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
-        (spec.name, spec.keep_input_for) = ("entry".into(), DAY)
-    });
+    let aggregation =
+        clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
+            (spec.name, spec.keep_input_for) = ("entry".into(), DAY)
+        });
 
     for (expr, warnings) in [
         ("rate(m[1d])", 0),

@@ -25,7 +25,8 @@ struct Input {
 }
 
 fn random_aggregation_input_series(random: &mut Random, number: usize) -> Input {
-    let labels = test_series_labels_with_pod(&number.to_string()).with_label("job", GROUPS[random.random_below(3) as usize]);
+    let labels = test_series_labels_with_pod(&number.to_string())
+        .with_label("job", GROUPS[random.random_below(3) as usize]);
     let mut time =
         START + MINUTES.start * MINUTE + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
     let step = [15_000, 40_000, 130_000][random.random_below(3) as usize];
@@ -162,7 +163,8 @@ async fn aggregated_series_equal_a_naive_computation() {
     let mut rejections = 0;
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let inputs: Vec<Input> = (0..30).map(|number| random_aggregation_input_series(&mut random, number)).collect();
+        let inputs: Vec<Input> =
+            (0..30).map(|number| random_aggregation_input_series(&mut random, number)).collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
         outputs.retain(|output| !(has_histograms && output.requires_float_samples()));
@@ -220,8 +222,9 @@ async fn aggregated_series_equal_a_naive_computation() {
 
         assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
         for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared += compare_stream_aggregation_with_reference_values(&world, &inputs, output, job, last_minute)
-                .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            compared +=
+                compare_stream_aggregation_with_reference_values(&world, &inputs, output, job, last_minute)
+                    .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }
     assert!(compared > 20_000 && crashes > 50 && rejections > 10, "{compared} {crashes} {rejections}");

@@ -47,7 +47,10 @@ impl ScenarioCounts {
     }
 }
 
-pub(super) fn check_global_alert_notification_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
+pub(super) fn check_global_alert_notification_invariants(
+    world: &World,
+    tally: &mut ScenarioCounts,
+) -> Result<(), String> {
     let received = world.received.lock();
     tally.count_incidents_in_regions_with_faults(world);
     for (position, notification) in received.iter().enumerate() {
@@ -80,7 +83,8 @@ impl ReceivedNotification {
 /// observe it for long enough.
 fn incident_notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
     let is_visible = |evaluator: usize, at: i64| {
-        let is_readable = |region| world.delay_until_cross_region_request_fails(evaluator, region, at).is_none();
+        let is_readable =
+            |region| world.delay_until_cross_region_request_fails(evaluator, region, at).is_none();
         incident.time.contains(&at)
             && world.is_region_up(evaluator, at)
             && world.newest_delivered_sample_time_in_region(incident.region, at) == at

@@ -218,7 +218,8 @@ impl Region {
             let peer = peer.map(|peer| (REGIONS[other], peer.standby.lock().is_catching_up));
             sleep_ms(failure.unwrap_or(0).min(5 * SECOND)).await;
 
-            let is_catching_up = !manager.was_rule_group_evaluated_since(&group, self.peer.live_since).unwrap();
+            let is_catching_up =
+                !manager.was_rule_group_evaluated_since(&group, self.peer.live_since).unwrap();
             let mut standby = self.standby.lock();
             *standby = standby.rank_among_polled_regions(
                 Some(REGIONS[self.index]),
@@ -234,7 +235,8 @@ impl Region {
         let world = &self.world;
         let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
         coverage.own_region = Some(REGIONS[self.index].to_owned());
-        coverage.past_outages = world.region_outages_seen_by_health_probes(self.index, self.peer.live_since - EPOCH);
+        coverage.past_outages =
+            world.region_outages_seen_by_health_probes(self.index, self.peer.live_since - EPOCH);
 
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));

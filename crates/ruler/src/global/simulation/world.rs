@@ -155,7 +155,12 @@ impl World {
 
     /// Returns after how many ms a request from `source` to `target` fails at time `at`, or `None`
     /// if it succeeds.
-    pub(super) fn delay_until_cross_region_request_fails(&self, source: usize, target: usize, at: i64) -> Option<i64> {
+    pub(super) fn delay_until_cross_region_request_fails(
+        &self,
+        source: usize,
+        target: usize,
+        at: i64,
+    ) -> Option<i64> {
         let timeouts = self.faults_active_at(at).filter_map(|fault| match *fault {
             Fault::Link { from, to, timeout } => ((from, to) == (source, target)).then_some(timeout),
             Fault::Down { region, .. } => (region == target).then_some(0),
@@ -165,7 +170,11 @@ impl World {
 
     /// Returns the last outage of each region that the probes of `source` have observed after
     /// `since`. The result is in wall-clock time.
-    pub(super) fn region_outages_seen_by_health_probes(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
+    pub(super) fn region_outages_seen_by_health_probes(
+        &self,
+        source: usize,
+        since: i64,
+    ) -> BTreeMap<String, Range<i64>> {
         let outages = self.faults.iter().filter_map(|(time, fault)| {
             let target = match *fault {
                 Fault::Link { from, to, timeout: 0 } if from == source => to,
@@ -211,7 +220,8 @@ impl World {
                     .with_label(REGION_LABEL, REGIONS[region])
                     .with_label("service", &service.to_string());
 
-                let until = self.newest_delivered_sample_time_in_region(region, self.elapsed_ms()).min(time - EPOCH);
+                let until =
+                    self.newest_delivered_sample_time_in_region(region, self.elapsed_ms()).min(time - EPOCH);
                 for at in ((after - EPOCH) / SCRAPE_INTERVAL..=until / SCRAPE_INTERVAL)
                     .map(|scrape| scrape * SCRAPE_INTERVAL)
                 {

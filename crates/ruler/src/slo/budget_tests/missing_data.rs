@@ -73,7 +73,8 @@ fn vanished_slo_label_group_fires_no_data_and_burn_rate_alerts_until_the_timeout
             );
         }
 
-        let firing = store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_slo_rule_fast_to_evaluate);
+        let firing =
+            store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_slo_rule_fast_to_evaluate);
         let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
         assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
         assert_eq!(list_firing_paging_and_no_data_alerts(&store, &group, &mut states, 44), [""; 0], "{sli}");
@@ -97,7 +98,8 @@ fn slo_label_group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disa
 
     assert_eq!(pages_after_loss(&build_slo_rule_group(&sli), false), ["SLOMetricAbsent ticket dead"]);
     assert_eq!(pages_after_loss(&build_slo_rule_group(&sli), true), [""; 0]);
-    let excluded = build_event_based_slo_rule_group(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
+    let excluded =
+        build_event_based_slo_rule_group(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
     assert_eq!(pages_after_loss(&excluded, false), [""; 0]);
     let alerting = json!({"name": "Burn", "no_data_alert": {"group_timeout": "0s"}});
     assert_eq!(pages_after_loss(&build_slo_rule_group_with_alerting(&sli, &alerting), false), [""; 0]);
@@ -143,8 +145,10 @@ fn paging_alert_keeps_firing_when_a_failing_job_loses_its_latency_bucket() {
         store.scrape_counter(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
     }
     let total = "sum by (job) (rate(latency_count[W]))";
-    let group =
-        build_event_based_slo_rule_group(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let group = build_event_based_slo_rule_group(
+        &format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"),
+        total,
+    );
     let mut states = Vec::new();
 
     for minute in 9..20 {
@@ -180,7 +184,10 @@ fn latency_slo_accepts_bucket_series_with_fewer_labels_than_the_count_series() {
     store.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
     store.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let group = build_event_based_slo_rule_group(
+        &format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"),
+        total,
+    );
     let mut states = Vec::new();
 
     for minute in [10, 26] {
@@ -244,7 +251,10 @@ fn latency_slo_counts_good_events_from_either_of_two_bucket_bounds() {
     let total = "sum(rate(latency_count[W]))";
     let good = "sum(rate(latency_bucket{le='0.5'}[W]) or rate(latency_bucket{le='0.512'}[W]))";
 
-    assert_eq!(store.error_ratio(&build_event_based_slo_rule_group(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
+    assert_eq!(
+        store.error_ratio(&build_event_based_slo_rule_group(&format!("{total} - {good}"), total), "5m", 9),
+        Some(0.1)
+    );
 }
 
 #[test]
@@ -277,14 +287,23 @@ fn slo_detects_outage_when_the_filtered_good_events_query_has_no_series() {
         (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
         (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
     ] {
-        assert_eq!(store.error_ratio(&build_event_based_slo_rule_group(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(
+            store.error_ratio(&build_event_based_slo_rule_group(&errors, TOTAL), "5m", 9),
+            Some(ratio),
+            "{errors}"
+        );
     }
 
     let slices = "count_over_time(vector(1)[W:1m])";
     for group in [
         slo_rule_group_from_error_ratio_query(&format!("1 - sum({good} {join}) / {TOTAL}")),
-        slo_rule_group_from_error_ratio_query(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
-        build_event_based_slo_rule_group(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
+        slo_rule_group_from_error_ratio_query(&format!(
+            "max(1 - {good_by_route} / on (route) {all_by_route})"
+        )),
+        build_event_based_slo_rule_group(
+            &format!("{slices} - count_over_time((max(up) == 1)[W:1m])"),
+            slices,
+        ),
     ] {
         assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
     }
@@ -301,7 +320,8 @@ fn slo_indicator_is_invalid_if_absent_good_events_cannot_be_treated_as_zero() {
         let mut states = Vec::new();
 
         store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_slo_rule_fast_to_evaluate);
-        let firing = store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_slo_rule_fast_to_evaluate);
+        let firing =
+            store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_slo_rule_fast_to_evaluate);
         assert_eq!(Vec::from_iter(firing.into_keys()), expected);
     }
 }
@@ -337,13 +357,17 @@ fn edited_query_that_finds_no_errors_replaces_the_recorded_errors() {
     store.scrape_counter("requests{code='200'}", 0..120, 90.0);
     store.scrape_counter("requests{code='404'}", 0..120, 10.0);
     let end = START + 119 * MINUTE;
-    store.backfill_slo_event_counts(&build_event_based_slo_rule_group("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
+    store.backfill_slo_event_counts(
+        &build_event_based_slo_rule_group("sum(rate(requests{code!='200'}[W]))", TOTAL),
+        end,
+    );
 
     let corrected = build_event_based_slo_rule_group(FAILED, TOTAL);
     store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.0, "corrected");
     assert!(
-        !block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end)).unwrap()
+        !block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end))
+            .unwrap()
     );
 }
 
@@ -358,6 +382,9 @@ fn error_series_starting_at_midnight_counts_as_expired_under_selective_retention
         let history = build_event_based_slo_rule_group("sum(rate(failures[W]))", TOTAL).slo.unwrap();
 
         let range = TimeRange { after: START, until: START + DAY + HOUR };
-        assert_eq!(block_on(history.earliest_time_with_complete_slo_inputs(&store, range)).unwrap(), first_counted);
+        assert_eq!(
+            block_on(history.earliest_time_with_complete_slo_inputs(&store, range)).unwrap(),
+            first_counted
+        );
     }
 }

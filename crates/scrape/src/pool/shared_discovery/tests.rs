@@ -129,7 +129,8 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     })
     .await;
     take_nodes_that_queried_discovery(&service);
-    poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty()).await;
+    poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty())
+        .await;
     assert_eq!(take_nodes_that_queried_discovery(&service).difference(&to_string_set(&["node1"])).count(), 0);
 
     for node in &nodes {
@@ -156,11 +157,14 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     .await;
 
     let nodes = cluster.nodes.clone();
-    poll_until_condition_holds("the second node discovers the targets for the third, which is next in order", async || {
-        discovered_target_count(&nodes[1]) == TARGETS
-            && discovered_target_count(&nodes[2]) == TARGETS
-            && discovered_target_count(&nodes[0]) == 0
-    })
+    poll_until_condition_holds(
+        "the second node discovers the targets for the third, which is next in order",
+        async || {
+            discovered_target_count(&nodes[1]) == TARGETS
+                && discovered_target_count(&nodes[2]) == TARGETS
+                && discovered_target_count(&nodes[0]) == 0
+        },
+    )
     .await;
     assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node1"]));
 
@@ -171,8 +175,13 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     cluster.wait_until_targets_scraped_by(&NODES).await;
     poll_until_condition_holds("only the first node runs discovery", async || {
         take_nodes_that_queried_discovery(&service);
-        poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty()).await;
-        nodes[1..].iter().all(|node| node.scrape_pools_by_job()["j"].state.lock().discovery_fingerprint.is_none())
+        poll_until_condition_holds("a node queries the service", async || {
+            !service.take_requests().is_empty()
+        })
+        .await;
+        nodes[1..]
+            .iter()
+            .all(|node| node.scrape_pools_by_job()["j"].state.lock().discovery_fingerprint.is_none())
     })
     .await;
 

@@ -80,7 +80,11 @@ async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> R
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;
 
     let response = lease_holder
-        .send_to_lease_holder(api::encode_forwarded_alertmanager_request(&Method::POST, "/api/v2/alerts", &body))
+        .send_to_lease_holder(api::encode_forwarded_alertmanager_request(
+            &Method::POST,
+            "/api/v2/alerts",
+            &body,
+        ))
         .await?;
     let (status, body) = api::decode_forwarded_alertmanager_response(&response)?;
     check_forwarded_alerts_response(status, body)

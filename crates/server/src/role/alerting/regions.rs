@@ -98,7 +98,11 @@ impl PeerRegion {
         Ok(())
     }
 
-    async fn poll_alerting_state_and_log_failures(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
+    async fn poll_alerting_state_and_log_failures(
+        mut self,
+        alerting: &Alerting,
+        region: Region,
+    ) -> (String, Self) {
         let outcome = self.fetch_and_merge_alerting_state(alerting, &region).await;
         match (std::mem::replace(&mut self.is_failing, outcome.is_err()), outcome) {
             (false, Err(error)) => {

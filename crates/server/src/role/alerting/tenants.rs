@@ -97,8 +97,11 @@ impl TenantConfigs {
         }
 
         tenants.limits = Arc::clone(limits.unwrap_or(&tenants.limits));
-        let records =
-            if tenants.is_enabled { self.store.list_entries_with_key_prefix(PREFIX.as_bytes())? } else { Vec::new() };
+        let records = if tenants.is_enabled {
+            self.store.list_entries_with_key_prefix(PREFIX.as_bytes())?
+        } else {
+            Vec::new()
+        };
         let previous_sources = std::mem::take(sources);
         for (key, document) in records {
             let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else { continue };

@@ -9,7 +9,7 @@ use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{RunningNode, external_labels, flag_values, collect_process_runtime_info};
+use super::{RunningNode, collect_process_runtime_info, external_labels, flag_values};
 use crate::role::build_info;
 use crate::role::process::ProcessMetrics;
 
@@ -85,7 +85,9 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
-        import_space: Some(super::retention::disk_space_reservation_callback_for_imports(Arc::clone(&replication))),
+        import_space: Some(super::retention::disk_space_reservation_callback_for_imports(Arc::clone(
+            &replication,
+        ))),
         cardinality: Some(Arc::clone(&node.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {
@@ -171,8 +173,8 @@ fn runtime_info_callback(
     Arc::new(move || {
         let (reload_success, last_config_ms) = node.reload_state.last_reload_status();
         let retention = node.replication.format_effective_retention();
-        let retention_floor =
-            Some(node.replication.oldest_retained_time_and_check_time().floor).filter(|floor| *floor > i64::MIN);
+        let retention_floor = Some(node.replication.oldest_retained_time_and_check_time().floor)
+            .filter(|floor| *floor > i64::MIN);
         let reload_error = node.reload_state.last_reload_error();
         let floors = node.replication.oldest_timestamps_per_retention_rule().0.into_iter();
         let loaded = node.current.load();

@@ -175,8 +175,10 @@ impl RunningNode {
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_config_on_change(file, self.initial_fingerprint, interval, || self.reload_config())
-                    .await;
+                config::reload_config_on_change(file, self.initial_fingerprint, interval, || {
+                    self.reload_config()
+                })
+                .await;
             }
             std::future::pending().await
         };

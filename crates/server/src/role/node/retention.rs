@@ -143,7 +143,9 @@ pub(super) async fn show_retention_warnings(
     }
 }
 
-pub(super) fn disk_space_reservation_callback_for_imports(replication: Arc<Replication>) -> api::ImportSpaceCheck {
+pub(super) fn disk_space_reservation_callback_for_imports(
+    replication: Arc<Replication>,
+) -> api::ImportSpaceCheck {
     Arc::new(move |bytes| {
         let replication = Arc::clone(&replication);
         Box::pin(async move { replication.try_reserve_import_disk_space(bytes).await })

@@ -79,7 +79,10 @@ impl Responder for Usage {
     fn respond(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let dir = self.data_dir.clone();
-            let disk = tokio::task::spawn_blocking(move || dir.as_deref().map(measure_disk_usage_as_json).transpose()).await;
+            let disk = tokio::task::spawn_blocking(move || {
+                dir.as_deref().map(measure_disk_usage_as_json).transpose()
+            })
+            .await;
             let disk = disk.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
                 Failure::internal(format!("failed to measure the data directory: {error}"))
             })?;

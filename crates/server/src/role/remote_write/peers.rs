@@ -63,7 +63,10 @@ impl remote::Peers for ClusterPeers {
 /// Registers the RPC handlers through which the remote-write queue responds to other nodes.
 pub(super) fn register_remote_write_rpc_handlers(coordinator: &Coordinator, remote: &Arc<RemoteWriter>) {
     coordinator.register_peer_request_handler(STATUS_HANDLER, Arc::new(StatusResponder(Arc::clone(remote))));
-    coordinator.register_peer_request_handler(Operator::UNSENT_DATA_REQUEST, Arc::new(FlushResponder(Arc::clone(remote))));
+    coordinator.register_peer_request_handler(
+        Operator::UNSENT_DATA_REQUEST,
+        Arc::new(FlushResponder(Arc::clone(remote))),
+    );
 }
 
 struct StatusResponder(Arc<RemoteWriter>);

@@ -66,7 +66,8 @@ impl RuleCoordination {
     /// Registers this node as an evaluator of rules. `rules` responds to the requests of other
     /// nodes.
     pub(super) fn register_as_rule_evaluator(&self, rules: &Arc<ruler::Manager>) {
-        self.coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
+        self.coordinator
+            .register_peer_request_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
         // Offering to hold the lease is only a way to be listed among the nodes that evaluate
         // rules. All listed nodes evaluate rules, so it does not matter which one gets the lease.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));

@@ -124,7 +124,8 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         let table = self.limits.load();
         let limits = table.for_tenant(tenant.as_str());
         let rules = group.rules.len() as u64;
-        let stored = self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let stored =
+            self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
 
         let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
@@ -178,7 +179,8 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 impl RuleStore for StoredRuleGroups {
     fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut namespaces = Namespaces::new();
-        let records = self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let records =
+            self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse_group(key, text)) {
             namespaces.entry(namespace).or_default().push(group);
         }
@@ -192,8 +194,10 @@ impl RuleStore for StoredRuleGroups {
         group: GroupSpec,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let write =
-                (stored_rule_group_key(tenant, namespace, &group.name), Some(group.to_yaml_document().into_bytes()));
+            let write = (
+                stored_rule_group_key(tenant, namespace, &group.name),
+                Some(group.to_yaml_document().into_bytes()),
+            );
             self.commit_rule_group_change(|| {
                 self.check_tenant_rule_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
             })
@@ -233,7 +237,10 @@ mod tests {
         let tenant = TenantId::new("team-a").unwrap();
         for (namespace, group) in [("a", "b"), ("a/b c", "ü%2F"), ("..", ".")] {
             let key = stored_rule_group_key(&tenant, namespace, group);
-            assert_eq!(parse_stored_rule_group_key(&key), Some((tenant.clone(), namespace.to_owned(), group.to_owned())));
+            assert_eq!(
+                parse_stored_rule_group_key(&key),
+                Some((tenant.clone(), namespace.to_owned(), group.to_owned()))
+            );
         }
         assert_eq!(parse_stored_rule_group_key(b"rules/stored/a/b"), None);
     }

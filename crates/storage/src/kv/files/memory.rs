@@ -55,7 +55,12 @@ impl MemoryFiles {
 
 impl Files for MemoryFiles {
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.0.lock().files_mut_unless_disk_full()?.entry(name.to_owned()).or_default().extend_from_slice(bytes);
+        self.0
+            .lock()
+            .files_mut_unless_disk_full()?
+            .entry(name.to_owned())
+            .or_default()
+            .extend_from_slice(bytes);
         Ok(())
     }
 

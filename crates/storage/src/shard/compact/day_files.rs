@@ -11,7 +11,7 @@ use crate::day_file::{DayFile, DayReader, format_day_as_date, shard_file_name_pr
 use crate::head::day_number_of_timestamp;
 use crate::shard::Shard;
 use crate::shard::expired::expired_series_in_day_file;
-use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
+use crate::shard::read::selection::{ranges_overlap, time_range_of_day};
 
 /// The number of maintenance steps before a failed day is retried: about an hour.
 const RETRY_STEPS: u64 = 720;
@@ -138,7 +138,8 @@ impl Shard {
     fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
-        tombstones.retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day)));
+        tombstones
+            .retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day)));
         if tombstones.is_empty() {
             return Ok(false);
         }
@@ -186,8 +187,8 @@ impl Shard {
                     // The disk is too full for a flush, but the files of days before the retention
                     // cutoff can be deleted without one: after a crash the WAL restores the cutoff,
                     // so nothing reads them.
-                    let first_kept =
-                        shard_file_name_prefix(self.id) + &format_day_as_date(day_number_of_timestamp(self.retention_floor().max(0)));
+                    let first_kept = shard_file_name_prefix(self.id)
+                        + &format_day_as_date(day_number_of_timestamp(self.retention_floor().max(0)));
                     let mut expired = unused.extract_if(|name| *name < first_kept);
                     expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
                     self.kv

@@ -168,7 +168,8 @@ impl Shard {
 
     /// Drops the days that lie entirely before the retention floor.
     fn drop_expired_days(&self, floor: i64, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
-        let expired: Vec<i64> = self.days.stored.read().range(..day_number_of_timestamp(floor)).map(|(day, _)| *day).collect();
+        let expired: Vec<i64> =
+            self.days.stored.read().range(..day_number_of_timestamp(floor)).map(|(day, _)| *day).collect();
         for day in expired {
             let from = keys::shard_day_key_prefix(day, self.id);
             let until = crate::kv::key_prefix_exclusive_upper_bound(&from).unwrap_or_else(|| vec![0xff; 10]);

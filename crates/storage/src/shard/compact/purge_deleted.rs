@@ -15,7 +15,7 @@ use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{Mask, MergeInput, PageReader, compact_storage_pages};
 use crate::shard::keys::{self, PageKey, StateKind};
-use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
+use crate::shard::read::selection::{ranges_overlap, time_range_of_day};
 use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source (target) and slot (index in the
@@ -226,12 +226,13 @@ impl Shard {
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        let rewritten = compact_storage_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
-            let min_time = summary.min_time;
-            let max_time = summary.max_time;
-            let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
-            pages.push((new_key.encode(), bytes));
-        });
+        let rewritten =
+            compact_storage_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
+                let min_time = summary.min_time;
+                let max_time = summary.max_time;
+                let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
+                pages.push((new_key.encode(), bytes));
+            });
         rewritten.map_err(|e| self.report_corruption(&key.format_page_description(), e.to_string()))?;
 
         let old_key = key.encode();

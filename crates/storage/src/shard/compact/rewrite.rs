@@ -13,7 +13,9 @@ use model::{LogIndex, TenantId, TimeRange};
 use super::merge::{head_has_unflushed_samples_of_day, lookup_head_series_by_slot};
 use super::space::Reservation;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, format_day_as_date};
+use crate::day_file::{
+    DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, format_day_as_date,
+};
 use crate::entry::SlotId;
 use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::SeriesIndex as _;
@@ -82,8 +84,10 @@ impl Shard {
         let tenants = head.tenants.clone();
         drop(state);
 
-        let frees_space =
-            !with_pages || tenants.iter().any(|tenant| day < day_number_of_timestamp(floors.highest_retention_floor(tenant)));
+        let frees_space = !with_pages
+            || tenants
+                .iter()
+                .any(|tenant| day < day_number_of_timestamp(floors.highest_retention_floor(tenant)));
         let space = if frees_space {
             Some(self.compaction.space.create_growable_disk_reservation())
         } else {
@@ -161,7 +165,8 @@ impl DayRewrite {
             merge_samples_by_precedence(&parts, &mut data);
             let tenant = self.tenants.get(series.tenant as usize);
             if tenant.is_some_and(|tenant| {
-                self.day < day_number_of_timestamp(self.floors.retention_floor_for_series(tenant, &series.labels))
+                self.day
+                    < day_number_of_timestamp(self.floors.retention_floor_for_series(tenant, &series.labels))
             }) {
                 self.expired_samples += data.timestamps.len() as u64;
             } else {
@@ -259,7 +264,9 @@ impl DayRewrite {
         shard: &Shard,
         (source, slot): SlotId,
     ) -> Result<SeriesIdentity, StorageError> {
-        if let Some((tenant, labels, series_ref)) = lookup_head_series_by_slot(&shard.state.read().head, source, slot) {
+        if let Some((tenant, labels, series_ref)) =
+            lookup_head_series_by_slot(&shard.state.read().head, source, slot)
+        {
             return Ok(SeriesIdentity { tenant, labels, location: (source, slot, series_ref) });
         }
 

@@ -16,7 +16,7 @@ use crate::head::{DAY_MS, Head, day_number_of_timestamp};
 use crate::kv::{Family, key_prefix_exclusive_upper_bound};
 use crate::retention::SeriesFloors;
 use crate::salvage::{describe_database_record, verify_label_index_record, verify_page_decodes};
-use crate::shard::read::selection::{time_range_of_day, ranges_overlap};
+use crate::shard::read::selection::{ranges_overlap, time_range_of_day};
 use crate::shard::{Shard, keys, persist};
 
 /// The memory limit in bytes for reading the series of one metric.
@@ -77,7 +77,8 @@ impl Shard {
                 series_floors.expired_series_may_differ_on_day(&head.series_floors, day)
             });
         } else if head.floor != floor {
-            let between = day_number_of_timestamp(head.floor.min(floor))..=day_number_of_timestamp(head.floor.max(floor));
+            let between = day_number_of_timestamp(head.floor.min(floor))
+                ..=day_number_of_timestamp(head.floor.max(floor));
             self.days.record_sample_visibility_change(index, |day| between.contains(&day));
         }
     }
@@ -340,7 +341,11 @@ mod tests {
         assert!(verify_all_checksums(&node.shard, None).unwrap() > 1000);
         assert_eq!(node.shard.first_corruption_message(), None);
 
-        let key = node.kv.list_keys(Family::Pages).into_iter().find(|key| keys::day_of_database_key(key) == Some(day));
+        let key = node
+            .kv
+            .list_keys(Family::Pages)
+            .into_iter()
+            .find(|key| keys::day_of_database_key(key) == Some(day));
         node.kv.corrupt_value(Family::Pages, &key.unwrap(), |value| *value.last_mut().unwrap() ^= 1);
         let error = verify_all_checksums(&node.shard, Some(day)).unwrap_err().to_string();
         assert!(error.contains(&format!("page of day {day}")), "{error}");

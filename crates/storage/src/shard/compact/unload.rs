@@ -233,7 +233,10 @@ impl Shard {
 
     /// Removes the series that have no stored samples left on `day` from that day's label indexes.
     /// Called after deleted samples were purged.
-    pub(in crate::shard) fn remove_deleted_series_from_day_index(&self, day: i64) -> Result<(), StorageError> {
+    pub(in crate::shard) fn remove_deleted_series_from_day_index(
+        &self,
+        day: i64,
+    ) -> Result<(), StorageError> {
         if !self.days.stored.read().get(&day).is_some_and(|stored| stored.has_page_index) {
             return Ok(());
         }

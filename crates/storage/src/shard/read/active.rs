@@ -99,7 +99,12 @@ impl Shard {
 
     /// Returns the labels and the newest timestamp of each series that has ended or was last
     /// written at or before `since` (ms), and `None` for active and unknown series.
-    pub fn labels_and_last_timestamp_of_inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
+    pub fn labels_and_last_timestamp_of_inactive_series(
+        &self,
+        tenant: &TenantId,
+        refs: &[u64],
+        since: i64,
+    ) -> Vec<Option<(Labels, i64)>> {
         let mut found = Vec::with_capacity(refs.len());
         for chunk in refs.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
@@ -200,7 +205,11 @@ impl Shard {
     }
 
     /// Returns the indexes of the metadata `entries` that the shard has not stored yet.
-    pub fn find_metric_metadata_not_yet_stored(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
+    pub fn find_metric_metadata_not_yet_stored(
+        &self,
+        tenant: &TenantId,
+        entries: &[MetricMetadata],
+    ) -> Vec<usize> {
         let head = &self.state.read().head;
         let tenant = head.find_tenant(tenant.as_str());
         let is_stored =

@@ -7,8 +7,9 @@ use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, time_range_of_day, is_day_within_range,
+    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, is_day_within_range,
     locate_head_series_and_check_samples_in_range, may_have_deleted_samples, split_series_ids_into_batches,
+    time_range_of_day,
 };
 use crate::head::{Head, day_number_of_timestamp};
 use crate::index::{LabelTable, SeriesIndex as _};
@@ -35,7 +36,11 @@ impl Shard {
         let selection = self.selection_lock.read();
         let (range, tombstones, floors) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
-            (clip_time_range_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
+            (
+                clip_time_range_to_retention(head, request.range),
+                head.tombstones.clone(),
+                head.series_floors.clone(),
+            )
         };
 
         let (table, candidates) = self.find_candidate_series(request, range)?;
@@ -135,6 +140,8 @@ impl Shard {
     /// Returns whether `range` is exactly one day that has no samples outside its day file.
     fn is_sealed_day(&self, head: &Head, range: TimeRange) -> bool {
         let day = day_number_of_timestamp(range.until);
-        range == time_range_of_day(day) && !self.days.get(day).has_pages && !head_has_unflushed_samples_of_day(head, day)
+        range == time_range_of_day(day)
+            && !self.days.get(day).has_pages
+            && !head_has_unflushed_samples_of_day(head, day)
     }
 }

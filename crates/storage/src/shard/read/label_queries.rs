@@ -11,8 +11,9 @@ use model::{Failure, StringSet, TimeRange};
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, time_range_of_day, is_day_within_range,
-    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, check_head_series_has_samples_in_range,
+    Presence, SampleLocation, check_head_series_has_samples_in_range, clip_time_range_to_retention,
+    corrupt_label_index_error, is_day_within_range, locate_head_series_and_check_samples_in_range,
+    may_have_deleted_samples, time_range_of_day,
 };
 use crate::head::{Tombstone, day_number_of_timestamp};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
@@ -232,9 +233,12 @@ impl LabelSearch<'_> {
         match index {
             Index::Head => {
                 let head = &self.shard.lock_state_unless_reads_blocked()?.head;
-                for ((term_index, id), (location, presence)) in candidates
-                    .iter()
-                    .zip(locate_head_series_and_check_samples_in_range(head, candidates.iter().map(|(_, id)| *id), self.range))
+                for ((term_index, id), (location, presence)) in
+                    candidates.iter().zip(locate_head_series_and_check_samples_in_range(
+                        head,
+                        candidates.iter().map(|(_, id)| *id),
+                        self.range,
+                    ))
                 {
                     if let Some(floors) = &self.floors {
                         let floor =

@@ -12,14 +12,16 @@ use model::seam::{QueryBudget, SelectRequest, SeriesData, Windows};
 use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
 use super::page_cache::StoredPages;
-use super::selection::{SampleLocation, clip_time_range_to_retention, time_range_of_day, ranges_overlap};
+use super::selection::{SampleLocation, clip_time_range_to_retention, ranges_overlap, time_range_of_day};
 use crate::day_file::{DayFile, DayReader};
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageScratch, Precedence, SharedPage, merge_samples_by_precedence, page_bitmask_for_series_slot};
+use crate::page::{
+    PageScratch, Precedence, SharedPage, merge_samples_by_precedence, page_bitmask_for_series_slot,
+};
 use crate::shard::Shard;
 
 /// Identifies a group of 64 series that are stored in the same pages, as

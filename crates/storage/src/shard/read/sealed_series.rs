@@ -46,8 +46,10 @@ impl SeriesUnion {
         has_samples: impl Fn(u64) -> bool,
     ) -> Result<(), Failure> {
         request.budget.check_cancellation_and_limits()?;
-        let ids =
-            index.label_index().select_series(&request.matchers).map_err(|e| corrupt_label_index_error(&e))?;
+        let ids = index
+            .label_index()
+            .select_series(&request.matchers)
+            .map_err(|e| corrupt_label_index_error(&e))?;
         if ids.is_empty() {
             return Ok(());
         }

@@ -116,8 +116,9 @@ impl SeriesSource for Reader {
             let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
             let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
-            for numbered in
-                head.exemplars.visible_exemplars_in_range(tenant, clip_time_range_to_retention(head, request.range))
+            for numbered in head
+                .exemplars
+                .visible_exemplars_in_range(tenant, clip_time_range_to_retention(head, request.range))
             {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
                 exemplars_by_ref.entry(numbered.series_ref).or_default().push(numbered.exemplar.clone());

@@ -108,9 +108,9 @@ pub(in crate::shard) fn locate_head_series_and_check_samples_in_range(
 ) -> Vec<(SampleLocation, Presence)> {
     let mut located: Vec<_> =
         sids.map(|sid| (SampleLocation::from_head_series(head, sid), Presence::Unknown)).collect();
-    located
-        .iter_mut()
-        .for_each(|(location, presence)| *presence = check_head_series_has_samples_in_range(head, *location, range));
+    located.iter_mut().for_each(|(location, presence)| {
+        *presence = check_head_series_has_samples_in_range(head, *location, range)
+    });
     located
 }
 
@@ -176,7 +176,9 @@ pub(in crate::shard) fn corrupt_label_index_error(error: &IndexError) -> Failure
 
 /// Splits a set of series ids into batches of [`SERIES_PER_LOCK`], the number that is looked up
 /// while the shard's lock is held once.
-pub(in crate::shard) fn split_series_ids_into_batches(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
+pub(in crate::shard) fn split_series_ids_into_batches(
+    ids: &RoaringBitmap,
+) -> impl Iterator<Item = Vec<u32>> + '_ {
     let mut rest = ids.iter();
     std::iter::from_fn(move || {
         let chunk: Vec<u32> = rest.by_ref().take(SERIES_PER_LOCK).collect();
@@ -301,8 +303,9 @@ impl Shard {
             found.clear();
             {
                 let head = &self.lock_state_unless_reads_blocked()?.head;
-                for (&sid, (location, presence)) in
-                    chunk.iter().zip(locate_head_series_and_check_samples_in_range(head, chunk.iter().copied(), range))
+                for (&sid, (location, presence)) in chunk
+                    .iter()
+                    .zip(locate_head_series_and_check_samples_in_range(head, chunk.iter().copied(), range))
                 {
                     let presence = if refs.is_some() { Presence::Unknown } else { presence };
                     if presence != Presence::None {
@@ -342,7 +345,13 @@ impl Shard {
 
         if !days.is_empty() {
             let in_head = selected.len();
-            selected = self.add_matching_series_from_day_indexes(selected, request, tenant, (range, days), &tombstones)?;
+            selected = self.add_matching_series_from_day_indexes(
+                selected,
+                request,
+                tenant,
+                (range, days),
+                &tombstones,
+            )?;
             may_have_duplicates |= selected.len() > in_head;
             selected.retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
         }

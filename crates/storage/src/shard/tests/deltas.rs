@@ -40,7 +40,8 @@ fn build_otlp_delta_batch(points: &[(i64, u32)]) -> ShardBatch {
 /// Returns a batch of delta points from `worker`, tagged with their origin as the current version's
 /// router does. Each point is `(start, end, amount)`, with times in ms after `START`.
 fn build_otlp_delta_batch_from_sender(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
-    let mut out = build_otlp_delta_batch(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
+    let mut out =
+        build_otlp_delta_batch(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
     for (position, (start, end, _)) in points.iter().enumerate() {
         let point = (worker + 1) << 20 | *end as u64;
         let origin = DeltaOrigin::new(START + start, START + end, point).to_start_timestamp();
@@ -51,7 +52,8 @@ fn build_otlp_delta_batch_from_sender(worker: u64, points: &[(i64, i64, u32)]) -
 }
 
 fn read_stored_series_by_number(node: &Node, i: usize) -> SeriesData {
-    let request = build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let request =
+        build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
@@ -103,7 +105,10 @@ fn an_out_of_order_otlp_delta_is_added_after_the_newest_sample() {
     assert!(store.out_of_order_warnings().is_empty());
 
     store.set_out_of_order_window(Some(0));
-    assert_eq!(node.write_batch(build_otlp_delta_batch(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
+    assert_eq!(
+        node.write_batch(build_otlp_delta_batch(&[(35, 1)])).rejected,
+        [(RejectReason::OutOfOrder, 2)].into()
+    );
     assert_eq!(stored_cumulative_totals(&node).last(), Some(&(40_001, 15.0)));
 }
 
@@ -112,7 +117,11 @@ fn otlp_deltas_with_the_same_timestamp_are_all_counted() {
     let mut node = Node::new();
     for _retry in 0..2 {
         for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
-            assert!(node.write_batch(build_otlp_delta_batch_from_sender(worker, &[(0, 1000, amount)])).rejected.is_empty());
+            assert!(
+                node.write_batch(build_otlp_delta_batch_from_sender(worker, &[(0, 1000, amount)]))
+                    .rejected
+                    .is_empty()
+            );
         }
         assert_eq!(stored_cumulative_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
         node.crash_and_recover();
@@ -141,7 +150,10 @@ fn identical_delta_from_second_worker_is_not_taken_for_a_retry_after_failover() 
 #[test]
 fn otlp_delta_is_rejected_when_all_nearby_timestamps_already_have_samples() {
     let mut node = Node::new();
-    node.write_batch(build_otlp_delta_batch_from_sender(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
+    node.write_batch(build_otlp_delta_batch_from_sender(
+        0,
+        &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>(),
+    ));
     let report = node.write_batch(build_otlp_delta_batch_from_sender(1, &[(0, 1, 1), (0, 2, 1)]));
     assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
     assert_eq!(stored_cumulative_totals(&node).last(), Some(&(1001, 1001.0)));
@@ -190,7 +202,11 @@ fn otlp_delta_is_rejected_as_retryable_until_the_previous_total_is_committed() {
 
     // A delta whose log entry is lost in a leader crash is not added to the total.
     assert!(
-        !node.shard.plan_raft_write_entry(&[Arc::new(build_otlp_delta_batch(&[(50, 100)]))], node.now).entry.is_empty()
+        !node
+            .shard
+            .plan_raft_write_entry(&[Arc::new(build_otlp_delta_batch(&[(50, 100)]))], node.now)
+            .entry
+            .is_empty()
     );
     node.crash_and_recover();
     node.write_batch(build_otlp_delta_batch(&[(60, 1)]));
@@ -202,7 +218,10 @@ fn cumulative_total_of_otlp_deltas_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
     node.write_batch(build_otlp_delta_batch(&[(10, 5)]));
     node.write_batch(build_shard_write_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
-    assert_eq!(cumulative_totals_in_write_report(&node.write_batch(build_otlp_delta_batch(&[(20, 1)]))), [0.0, 1.0]);
+    assert_eq!(
+        cumulative_totals_in_write_report(&node.write_batch(build_otlp_delta_batch(&[(20, 1)]))),
+        [0.0, 1.0]
+    );
 }
 
 proptest! {

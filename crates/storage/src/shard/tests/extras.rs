@@ -133,8 +133,11 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
     assert_eq!(report.rejected.get(&RejectReason::OutOfOrderExemplar), Some(&1));
 
     let query_exemplars = |node: &Node, range| -> Vec<(Labels, Vec<(i64, String)>)> {
-        let found =
-            node.shard.series_reader().exemplars(&build_series_select_request(all_series_matchers(), range)).unwrap();
+        let found = node
+            .shard
+            .series_reader()
+            .exemplars(&build_series_select_request(all_series_matchers(), range))
+            .unwrap();
         found
             .into_iter()
             .map(|s| {

@@ -31,8 +31,12 @@ fn former_scraper_of_a_target_cannot_write_from_the_handover_time_on() {
 
     for round in 0..3 {
         let timestamp = START + 20 + round * 10;
-        assert!(is_write_rejected_by_fencing(&node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 1))));
-        assert!(!is_write_rejected_by_fencing(&node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 2))));
+        assert!(is_write_rejected_by_fencing(
+            &node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 1))
+        ));
+        assert!(!is_write_rejected_by_fencing(
+            &node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 2))
+        ));
         // The former scraper must stay locked out after a crash. The three rounds recover that
         // state from the Raft log, then from the flushed database, then from both.
         if round == 1 {

@@ -16,7 +16,11 @@ fn shard_leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>,
 }
 
 /// Returns a batch in which test series `i` has `value` at each of `seconds`, counted from `START`.
-fn write_batch_with_samples_at_seconds(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
+fn write_batch_with_samples_at_seconds(
+    i: usize,
+    value: u64,
+    seconds: impl IntoIterator<Item = i64>,
+) -> ShardBatch {
     build_shard_write_batch(
         &[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())],
         None,
@@ -30,7 +34,8 @@ fn count_out_of_order_rejections(report: &ShardReport) -> u64 {
 
 /// Returns the seconds after `START` at which series `i` has samples or staleness markers.
 fn stored_sample_seconds(node: &Node, i: usize) -> Vec<i64> {
-    let request = build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let request =
+        build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
@@ -67,7 +72,11 @@ fn zero_out_of_order_window_rejects_older_samples_and_accepts_retries() {
         );
         assert_eq!(stored_sample_seconds(&node, 0).len(), 101);
         assert_eq!(
-            count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(1, value, [-9000]))),
+            count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+                1,
+                value,
+                [-9000]
+            ))),
             0,
             "old, but in order"
         );
@@ -80,13 +89,21 @@ fn zero_out_of_order_window_rejects_older_samples_and_accepts_retries() {
         );
 
         assert_eq!(
-            count_out_of_order_rejections(
-                &node.write_batch(ShardBatch { ignores_window: true, ..write_batch_with_samples_at_seconds(0, value, [7]) })
-            ),
+            count_out_of_order_rejections(&node.write_batch(ShardBatch {
+                ignores_window: true,
+                ..write_batch_with_samples_at_seconds(0, value, [7])
+            })),
             0
         );
         store.set_out_of_order_window(None);
-        assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, value, [8]))), 0);
+        assert_eq!(
+            count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+                0,
+                value,
+                [8]
+            ))),
+            0
+        );
         assert_eq!(stored_sample_seconds(&node, 0)[..4], [0, 7, 8, 15]);
     }
 }
@@ -106,7 +123,14 @@ fn out_of_order_window_is_relative_to_the_tenants_newest_sample() {
         ..write_batch_with_samples_at_seconds(1, 1, [9000])
     });
     other_shard.write_batch(write_batch_with_samples_at_seconds(1, 1, [1500]));
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [899, 900]))), 1);
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+            0,
+            1,
+            [899, 900]
+        ))),
+        1
+    );
     assert_eq!(stored_sample_seconds(&node, 0), [400, 900, 1000]);
 }
 
@@ -159,10 +183,15 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
 
     // The staleness marker is also dropped if the newer sample is still uncommitted, or in the same
     // batch.
-    let in_flight = node.shard.plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, 1, [1600]))], node.now);
+    let in_flight = node
+        .shard
+        .plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, 1, [1600]))], node.now);
     assert!(
         node.shard
-            .plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
+            .plan_raft_write_entry(
+                &[Arc::new(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [1550]))],
+                node.now
+            )
             .entry
             .is_empty()
     );
@@ -207,7 +236,14 @@ fn samples_of_a_second_sender_are_reported_as_interleaved() {
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15, 30]));
     assert_eq!(out_of_order_warning_counts(&store), [], "a retry is not interleaved");
     node.shard.flush().unwrap();
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 2, [16, 31, 1471]))), 0);
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+            0,
+            2,
+            [16, 31, 1471]
+        ))),
+        0
+    );
     assert_eq!(out_of_order_warning_counts(&store), [("interleaved", 3)]);
     let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
     assert_eq!(store.out_of_order_warnings()[0].example, example);
@@ -219,22 +255,34 @@ fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
     let mut node = Node::with_store(&kv, &store, 0);
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, [1000]));
     assert!(!node.shard.unflushed_data_stats().is_urgent);
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, 0..15))), 0);
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, 0..15))),
+        0
+    );
     assert!(node.shard.unflushed_data_stats().is_urgent);
 
     for value in [1, HISTOGRAM | 4] {
-        let plan =
-            node.shard.plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, value, [1001, 15]))], node.now);
+        let plan = node.shard.plan_raft_write_entry(
+            &[Arc::new(write_batch_with_samples_at_seconds(0, value, [1001, 15]))],
+            node.now,
+        );
         assert!(is_rejected_as_unavailable(&plan.verdicts[0]) && plan.entry.is_empty());
     }
     assert_eq!(
-        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [14, 1001]))),
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+            0,
+            1,
+            [14, 1001]
+        ))),
         0,
         "neither sample needs out-of-order capacity"
     );
 
     node.shard.flush().unwrap();
-    assert_eq!(count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15]))), 0);
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15]))),
+        0
+    );
     assert_eq!(stored_sample_seconds(&node, 0).len(), 18);
 }
 

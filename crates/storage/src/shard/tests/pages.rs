@@ -16,8 +16,9 @@ fn nth_test_sample_value(series: usize, row: i64) -> u64 {
 }
 
 fn write_one_sample_per_series(node: &mut Node, row: i64) -> ShardReport {
-    let series: Vec<_> =
-        (0..SOURCE_SERIES).map(|i| (i, vec![(nth_test_sample_timestamp(row), nth_test_sample_value(i, row))])).collect();
+    let series: Vec<_> = (0..SOURCE_SERIES)
+        .map(|i| (i, vec![(nth_test_sample_timestamp(row), nth_test_sample_value(i, row))]))
+        .collect();
     node.write_batch(build_shard_write_batch(&series, None))
 }
 
@@ -40,11 +41,15 @@ fn count_database_keys_read_by_query(node: &Node, series: usize, rows: std::ops:
     let name = Matcher::new("__name__", MatchOp::Equal, format!("m{series}")).unwrap();
     let found = node.query_samples(
         vec![name],
-        TimeRange::from_inclusive_bounds(nth_test_sample_timestamp(*rows.start()), nth_test_sample_timestamp(*rows.end())),
+        TimeRange::from_inclusive_bounds(
+            nth_test_sample_timestamp(*rows.start()),
+            nth_test_sample_timestamp(*rows.end()),
+        ),
     );
     assert_eq!(
         found[&series_labels(series)],
-        rows.map(|row| (nth_test_sample_timestamp(row), nth_test_sample_value(series, row))).collect::<Vec<_>>()
+        rows.map(|row| (nth_test_sample_timestamp(row), nth_test_sample_value(series, row)))
+            .collect::<Vec<_>>()
     );
     node.kv.visited_keys() - before
 }
@@ -120,7 +125,10 @@ fn storage_pages_are_found_after_restart_compaction_and_out_of_order_samples() {
     assert_eq!(node.kv.list_keys(Family::Pages).len(), 3);
     assert_eq!(count_database_keys_read_by_query(&node, 0, end - 200..=end), 1);
 
-    node.write_batch(build_shard_write_batch(&[(0, vec![(nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))])], None));
+    node.write_batch(build_shard_write_batch(
+        &[(0, vec![(nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))])],
+        None,
+    ));
     node.shard.flush().unwrap();
     let found = node.query_samples(
         all_series_matchers(),
@@ -128,7 +136,10 @@ fn storage_pages_are_found_after_restart_compaction_and_out_of_order_samples() {
     );
     assert_eq!(
         found[&series_labels(0)],
-        [(nth_test_sample_timestamp(7), nth_test_sample_value(0, 7)), (nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))]
+        [
+            (nth_test_sample_timestamp(7), nth_test_sample_value(0, 7)),
+            (nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))
+        ]
     );
 }
 

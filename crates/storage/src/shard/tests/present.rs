@@ -56,7 +56,8 @@ fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
 
     let reader = node.shard.series_reader();
     let count = |op, allowance| {
-        let request = build_series_select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
+        let request =
+            build_series_select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
         let read = || {
             let mut series = reader.select(&request)?;
             let mut data = SeriesData::default();
@@ -69,7 +70,8 @@ fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
         request.budget.try_run_on_shared_thread(allowance, read).map(Result::unwrap)
     };
     let values = |until| {
-        let request = build_series_select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
+        let request =
+            build_series_select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
         request
             .budget
             .try_run_on_shared_thread(100, || reader.label_values(&request, "__name__", 0))
@@ -103,7 +105,10 @@ fn label_value_is_found_if_one_series_among_thousands_has_samples() {
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
         let range = TimeRange::from_inclusive_bounds(START + time, START + time);
         assert_eq!(
-            node.shard.series_reader().label_values(&build_series_select_request(Vec::new(), range), "job", 0).unwrap(),
+            node.shard
+                .series_reader()
+                .label_values(&build_series_select_request(Vec::new(), range), "job", 0)
+                .unwrap(),
             jobs
         );
         assert_label_queries_match_samples(&node, range, &[Matcher::equal("job", "b")]);

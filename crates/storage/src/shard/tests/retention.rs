@@ -7,7 +7,12 @@ use crate::{SelectorTable, SeriesFloors, SeriesSelector};
 
 const FIRST_DAY_START: i64 = 20_000 * DAY_MS;
 
-fn write_one_sample_per_day(node: &mut Node, tenant: &str, name: &str, days: std::ops::Range<i64>) -> ShardReport {
+fn write_one_sample_per_day(
+    node: &mut Node,
+    tenant: &str,
+    name: &str,
+    days: std::ops::Range<i64>,
+) -> ShardReport {
     let samples = days.map(|day| (FIRST_DAY_START + day * DAY_MS + 5, 1.0)).collect();
     node.write_batch(ShardBatch {
         tenant: TenantId::new(tenant).ok(),
@@ -58,7 +63,11 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
         );
     };
 
-    for store in [|_: &mut Node| (), Node::advance_time_and_flush_for_day_file_compaction, Node::write_past_days_to_day_files] {
+    for store in [
+        |_: &mut Node| (),
+        Node::advance_time_and_flush_for_day_file_compaction,
+        Node::write_past_days_to_day_files,
+    ] {
         let mut node = Node { now: FIRST_DAY_START + 6 * DAY_MS, ..Node::new() };
         for (tenant, name) in
             ["t1", "t2"].into_iter().flat_map(|tenant| ["long", "short", "other"].map(|name| (tenant, name)))
@@ -121,23 +130,29 @@ fn retention_cutoffs_exempting_metric_named_long(day: i64) -> SeriesFloors {
 
 #[test]
 fn extending_retention_does_not_bring_back_expired_samples() {
-    for store in [|_: &mut Node| (), Node::advance_time_and_flush_for_day_file_compaction, Node::write_past_days_to_day_files] {
+    for store in [
+        |_: &mut Node| (),
+        Node::advance_time_and_flush_for_day_file_compaction,
+        Node::write_past_days_to_day_files,
+    ] {
         for remove in [|_: &mut Node| (), Node::write_past_days_to_day_files] {
             let mut node = node_with_five_days_of_samples();
             store(&mut node);
             node.append_and_apply_log_entry(
                 node.shard.build_retention_floor_entry(FIRST_DAY_START + DAY_MS, node.now),
             );
-            node.append_and_apply_log_entry(
-                node.shard.build_per_series_retention_entry(
-                    &retention_cutoffs_exempting_metric_named_long(3),
-                    node.now,
-                ),
-            );
+            node.append_and_apply_log_entry(node.shard.build_per_series_retention_entry(
+                &retention_cutoffs_exempting_metric_named_long(3),
+                node.now,
+            ));
             remove(&mut node);
 
-            assert!(node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(2)));
-            assert!(!node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(4)));
+            assert!(
+                node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(2))
+            );
+            assert!(
+                !node.shard.would_lower_retention_floors(&retention_cutoffs_exempting_metric_named_long(4))
+            );
             for floor in node.shard.distinct_retention_floors() {
                 node.append_and_apply_log_entry(
                     node.shard.build_delete_expired_samples_entry(floor, node.now),
@@ -163,19 +178,24 @@ fn expired_series_are_removed_even_when_disk_space_is_low() {
     let mut node = node_with_five_days_of_samples();
     node.write_past_days_to_day_files();
     let day = FIRST_DAY_START / DAY_MS;
-    let expired =
-        node.shard.estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3)).unwrap();
+    let expired = node
+        .shard
+        .estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3))
+        .unwrap();
     assert!(0 < expired && expired < node.shard.disk_bytes_of_day(day));
 
     node.shard.compaction.space.available.store(0, Ordering::Relaxed);
     node.shard.compaction.space.free.store(node.shard.disk_bytes_of_day(day), Ordering::Relaxed);
     node.append_and_apply_log_entry(
-        node.shard.build_per_series_retention_entry(&retention_cutoffs_exempting_metric_named_long(3), node.now),
+        node.shard
+            .build_per_series_retention_entry(&retention_cutoffs_exempting_metric_named_long(3), node.now),
     );
     node.write_past_days_to_day_files();
     assert_eq!(node.shard.metrics.expired_samples.get(), 4);
     assert_eq!(
-        node.shard.estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3)).unwrap(),
+        node.shard
+            .estimate_expired_series_bytes(day, &retention_cutoffs_exempting_metric_named_long(3))
+            .unwrap(),
         0
     );
 }

@@ -34,7 +34,12 @@ impl Model {
     /// Returns the sample's value `bits`, but replaces a staleness marker with 0 if it is out of
     /// order: older than the series' newest sample or than the timestamp `later`. Such markers are
     /// tested in `order.rs`.
-    fn replace_out_of_order_staleness_marker_with_zero(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
+    fn replace_out_of_order_staleness_marker_with_zero(
+        &self,
+        i: usize,
+        (timestamp, bits): (i64, u64),
+        later: i64,
+    ) -> u64 {
         let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
         if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
     }
@@ -159,7 +164,11 @@ fn assert_shard_reads_match_reference_model(node: &Node, expected: &Model) {
 
 /// Asserts that a read of only the newest samples returns the newest sample of each `expected`
 /// series, and that the shard's summary of label values (its label digest) covers all their labels.
-fn assert_newest_sample_reads_and_label_summary(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
+fn assert_newest_sample_reads_and_label_summary(
+    node: &Node,
+    range: TimeRange,
+    expected: &BTreeMap<Labels, Vec<(i64, u64)>>,
+) {
     let reader = node.shard.series_reader();
     let request = build_series_select_request(all_series_matchers(), range);
     let projection =
@@ -204,7 +213,8 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                         original.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
                     let later = same.map(|(timestamp, _)| *timestamp).max().unwrap();
                     samples.iter_mut().for_each(|sample| {
-                        sample.1 = expected.replace_out_of_order_staleness_marker_with_zero(*i, *sample, later)
+                        sample.1 =
+                            expected.replace_out_of_order_staleness_marker_with_zero(*i, *sample, later)
                     });
                 }
 
@@ -241,7 +251,11 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
             Step::Scrape(target, timestamp, mut series) => {
                 let mark = ScrapeMark { target, timestamp };
                 for (i, bits) in &mut series {
-                    *bits = expected.replace_out_of_order_staleness_marker_with_zero(*i, (timestamp, *bits), timestamp);
+                    *bits = expected.replace_out_of_order_staleness_marker_with_zero(
+                        *i,
+                        (timestamp, *bits),
+                        timestamp,
+                    );
                     expected.add_sample(*i, timestamp, *bits);
                 }
                 // A sample that is rejected as a duplicate still counts as scraped.

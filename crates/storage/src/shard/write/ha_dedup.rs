@@ -244,8 +244,11 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     /// Records that the active replica has sent no counterpart to a standby's `sample`. Returns
     /// whether this made the standby the active replica.
     fn try_fail_over(&mut self, sample: &ReplicaSample<'_>) -> bool {
-        let has_failed_over =
-            self.pair.fail_over_to_standby_if_overdue(&sample.replica.name, sample.timestamp, self.context.now_ms);
+        let has_failed_over = self.pair.fail_over_to_standby_if_overdue(
+            &sample.replica.name,
+            sample.timestamp,
+            self.context.now_ms,
+        );
         if has_failed_over {
             self.report_failover(sample.replica);
         }

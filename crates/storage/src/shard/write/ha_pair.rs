@@ -156,7 +156,12 @@ impl PairState {
     /// Records that the standby `replica` has sent a sample at `timestamp` for which the active
     /// replica has sent no counterpart, and fails over if the active replica has been stalled for
     /// too long. Returns whether the standby became active.
-    pub(super) fn fail_over_to_standby_if_overdue(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
+    pub(super) fn fail_over_to_standby_if_overdue(
+        &mut self,
+        replica: &str,
+        timestamp: i64,
+        now_ms: i64,
+    ) -> bool {
         // Do not fail over if a proxy that both HA replicas share has put new samples of the active
         // replica into this same request.
         if self.is_behind_shared_ha_proxy(now_ms) && self.last_progress_ms == now_ms {

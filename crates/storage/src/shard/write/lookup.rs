@@ -134,9 +134,11 @@ impl<'a> SampleLookup<'a> {
 
         self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), timestamp)?;
         let head = self.head;
-        if let Some((data, sequence)) =
-            self.read_series_from_day_file(day_number_of_timestamp(timestamp), (source, slot, reference), (timestamp, timestamp))
-            && !head.is_sample_deleted(reference, sequence + 1, timestamp)
+        if let Some((data, sequence)) = self.read_series_from_day_file(
+            day_number_of_timestamp(timestamp),
+            (source, slot, reference),
+            (timestamp, timestamp),
+        ) && !head.is_sample_deleted(reference, sequence + 1, timestamp)
             && let Some(stored) = find_sample_at_timestamp(data, timestamp)
         {
             return Some(stored);

@@ -83,17 +83,16 @@ impl Shard {
         let clock = head.shard_time_after_log_entry(now_ms);
         let is_complete = |day: i64| head.has_day_stopped_receiving_samples(day, window, clock);
 
-        let oldest_days = head
-            .sources
-            .iter_with_ids()
-            .filter_map(|(id, source)| Some((id, day_number_of_timestamp(source.tile.as_ref()?.time_range()?.0))));
+        let oldest_days = head.sources.iter_with_ids().filter_map(|(id, source)| {
+            Some((id, day_number_of_timestamp(source.tile.as_ref()?.time_range()?.0)))
+        });
         let closed: Vec<u32> =
             oldest_days.filter(|(_, day)| is_complete(*day)).map(|(id, _)| id).take(limit).collect();
 
         let mut days =
             self.days.unsealed_days().into_iter().chain(head.day_arrivals.days_with_delayed_samples());
-        let completes_day =
-            days.any(|day| is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock));
+        let completes_day = days
+            .any(|day| is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock));
         let sources = planner.choose_empty_scrape_sources_to_remove(head, limit);
 
         if sources.is_empty() && closed.is_empty() && !completes_day {

@@ -290,7 +290,9 @@ impl Planner {
         if self.ignores_fences {
             return false;
         }
-        let is_rejected = |token: &_| head.fences.is_fencing_token_outdated(token) || self.fences.is_fencing_token_outdated(token);
+        let is_rejected = |token: &_| {
+            head.fences.is_fencing_token_outdated(token) || self.fences.is_fencing_token_outdated(token)
+        };
         batch.token.as_ref().is_some_and(is_rejected)
     }
 

@@ -37,7 +37,8 @@ impl Shard {
                 let state = self.state.read();
                 let mut tiles: Vec<(u32, ClosedTile)> = Vec::new();
                 let mut size = 0;
-                for (id, nth) in pair_ids_with_prior_occurrence_count(state.head.closed_queue.iter().copied()) {
+                for (id, nth) in pair_ids_with_prior_occurrence_count(state.head.closed_queue.iter().copied())
+                {
                     let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
                     size += tile.tile.n_samples() + tile.tile.n_series_slots();
                     tiles.push((id, tile.clone()));
@@ -96,7 +97,9 @@ impl Shard {
 }
 
 /// Pairs each id with the number of its earlier occurrences.
-fn pair_ids_with_prior_occurrence_count(ids: impl Iterator<Item = u32>) -> impl Iterator<Item = (u32, usize)> {
+fn pair_ids_with_prior_occurrence_count(
+    ids: impl Iterator<Item = u32>,
+) -> impl Iterator<Item = (u32, usize)> {
     let mut seen: hashbrown::HashMap<u32, usize> = hashbrown::HashMap::new();
     ids.map(move |id| {
         let count = seen.entry(id).or_default();

@@ -11,9 +11,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    MultiRegionRequest, RegionSource, RequestRejection, Responses, is_region_matcher, alert_matchers_select_region,
+    MultiRegionRequest, RegionSource, RequestRejection, Responses, alert_matchers_select_region,
+    is_region_matcher,
 };
-use crate::handlers::alertmanager::{parse_bool_param_defaulting_to_true, format_date_time};
+use crate::handlers::alertmanager::{format_date_time, parse_bool_param_defaulting_to_true};
 
 /// How far in the future the `endsAt` of a firing alert lies, in ms. Prometheus uses the same
 /// duration by default.
@@ -39,7 +40,11 @@ struct RuleAlert {
 }
 
 /// Returns the firing alerts that match `filter` in a response of `/api/v1/alerts`.
-fn parse_firing_alerts_from_prometheus_api(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
+fn parse_firing_alerts_from_prometheus_api(
+    body: &[u8],
+    filter: &[Matcher],
+    now: i64,
+) -> Result<Vec<Value>, String> {
     let response: AlertsResponse =
         serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
 
@@ -110,7 +115,9 @@ impl MultiRegionRequest {
             // Skip a store that has no `/api/v1/alerts` endpoint, which is the case if it has no
             // rules.
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
-            match body.and_then(|body| parse_firing_alerts_from_prometheus_api(&body, &filter, self.state.clock.now_ms())) {
+            match body.and_then(|body| {
+                parse_firing_alerts_from_prometheus_api(&body, &filter, self.state.clock.now_ms())
+            }) {
                 Ok(alerts) if resource == "alerts" => responses.push((source, alerts.into())),
                 Ok(alerts) => responses.push((source, group_alerts_by_alertname(alerts).into())),
                 Err(error) => self.record_missing_region(&source.name, &error),

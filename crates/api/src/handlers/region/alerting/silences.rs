@@ -20,7 +20,8 @@ use crate::handlers::alertmanager::silences::{
 use crate::handlers::region::alerting_call::AlertingCall;
 use crate::handlers::region::silence_repair::SilenceRepair;
 use crate::handlers::region_matchers::{
-    MutedGlobalAlerts, build_silence_region_matchers, is_region_matcher, matchers_select_global_alerts_of_region,
+    MutedGlobalAlerts, build_silence_region_matchers, is_region_matcher,
+    matchers_select_global_alerts_of_region,
 };
 
 /// The names of the global alerts that each region evaluates, for the regions that have reported
@@ -205,8 +206,9 @@ impl MultiRegionRequest {
             let is_selected = versions.iter().any(|(source, _)| {
                 source.is_selected_by_params(&self.params) && alert_matchers_select_region(&filter, source)
             });
-            (is_selected && parse_bool_param_defaulting_to_true(&self.params, silence["status"]["state"].as_str()?))
-                .then_some(silence)
+            (is_selected
+                && parse_bool_param_defaulting_to_true(&self.params, silence["status"]["state"].as_str()?))
+            .then_some(silence)
         });
 
         let mut silences: Vec<Value> = selected.collect();
@@ -335,7 +337,8 @@ impl MultiRegionRequest {
 
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
         let is_target = |source: &RegionSource| {
-            source.is_selected_by_params(&self.params) && alert_matchers_select_region(&silence.matchers, source)
+            source.is_selected_by_params(&self.params)
+                && alert_matchers_select_region(&silence.matchers, source)
         };
         // Leave nested multi-region frontends out of the silence's regions, because each of them
         // assigns the silence to the regions behind it.
